@@ -85,6 +85,16 @@ class SessionStamp:
 
 
 @dataclass(slots=True)
+class ReplyRun:
+    """The plain replies to the sequence numbers `[lo, hi)`, whose revisions are consecutive too."""
+
+    lo: int
+    hi: int
+    offset: int
+    """A reply's revision minus its sequence number."""
+
+
+@dataclass(slots=True)
 class Session:
     """One client's session. Invariant: every number in `replies` is at least `first_unacked`."""
 
@@ -95,10 +105,20 @@ class Session:
     """Sequence number -> what a decided command was answered: an encoded result, or, for what nearly all of them are,
     a plain `WriteResult`, just its revision."""
     reply_bytes: int = 0
-    """Of `replies`, with overhead."""
+    """Of `replies` and `runs`, with overhead."""
     used_index: Index = Index(0)
     used_position: int = 0
     """Log position of the last command under this session; orders sessions by use, uniquely."""
+    runs: list[ReplyRun] = field(default_factory=list)
+    """More replies, in a form that costs a batch of puts no more than one put. Invariant: they ascend, and were decided after all of
+    `replies`."""
+
+    def unfold_runs(self) -> None:
+        """Moves the replies of `runs` to `replies`."""
+        for run in self.runs:
+            for sequence in range(run.lo, run.hi):
+                self.replies[sequence] = sequence + run.offset
+        self.runs.clear()
 
 
 class Sessions:
@@ -205,6 +225,8 @@ class Sessions:
             if first > sequence:
                 return _refused_stamp(stamp)
             self._acknowledge(session, first)
+        if session.runs:
+            session.unfold_runs()
         if sequence in session.replies:
             return _kept_result(session.replies[sequence])
         first = session.first_unacked
@@ -240,12 +262,14 @@ class Sessions:
         first, sequence, size = stamp.first_unacked, stamp.sequence, count * PLAIN_REPLY_BYTES
         if first < session.first_unacked:
             first = session.first_unacked
+        if session.runs and sequence < session.runs[-1].hi:
+            session.unfold_runs()
         limits = self._limits
         if (
             not first <= sequence <= first + limits.window - count
             or session.reply_bytes + size > limits.reply_bytes_max
             or self._reply_bytes + size > limits.reply_bytes_total_max
-            or not session.replies.keys().isdisjoint(range(sequence, sequence + count))
+            or (session.replies and not session.replies.keys().isdisjoint(range(sequence, sequence + count)))
         ):
             return None
         if session is not self._latest:
@@ -258,9 +282,7 @@ class Sessions:
 
     def keep_run(self, session: Session, sequence: int, revision: int, count: int) -> None:
         """`keep` for the plain replies of a run, whose revisions follow `revision`."""
-        session.replies.update(
-            zip(range(sequence, sequence + count), range(revision + 1, revision + 1 + count), strict=True)
-        )
+        session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
 
@@ -292,6 +314,13 @@ class Sessions:
         else:
             for sequence in [sequence for sequence in replies if sequence < first_unacked]:
                 freed += _size(replies.pop(sequence))
+        runs = session.runs
+        while runs and runs[0].lo < first_unacked:
+            run = runs[0]
+            freed += (min(run.hi, first_unacked) - run.lo) * PLAIN_REPLY_BYTES
+            run.lo = first_unacked
+            if run.lo >= run.hi:
+                del runs[0]
         session.first_unacked = first_unacked
         session.reply_bytes -= freed
         self._reply_bytes -= freed
@@ -357,6 +386,7 @@ class Sessions:
         if session is None:
             records.delete(key)
             return
+        session.unfold_runs()
         record = seal(key, _encode(session))
         records.put(key, record)
         self._flushed[session_id] = hash_of(record)

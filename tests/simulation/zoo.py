@@ -365,6 +365,7 @@ def no_dedup(patch: Patches) -> None:
     def forgetful(self: Sessions, stamp: SessionStamp, index: Index, position: int) -> object:
         session = self._sessions.get(stamp.session)
         if session is not None:
+            session.unfold_runs()
             session.replies.pop(stamp.sequence, None)
         return admit(self, stamp, index, position)
 
@@ -377,6 +378,7 @@ def one_reply_too_many(patch: Patches) -> None:
 
     def forgetful(self: Sessions, session: Session, first_unacked: int) -> None:
         acknowledge(self, session, first_unacked)
+        session.unfold_runs()
         reply = session.replies.pop(first_unacked, None)
         if reply is not None:
             session.reply_bytes -= sessions._size(reply)
