@@ -24,6 +24,7 @@ from raftcache.gateway.plain_replies import put_results
 from raftcache.gateway.plain_requests import Puts, plain_puts
 from raftcache.gateway.translation import PUT, failure_of
 from raftcache.ids import ShardId
+from raftcache.kv.limits import all_fit
 from raftcache.kv.operations import Put, PutMany, PutManyResult, WriteResult
 from raftcache.kv.slots import SHARD_WIDE, slot_of
 from raftcache.node.api import Reply, Request
@@ -37,10 +38,7 @@ def put_batch(gateway: Gateway, call: Call, deadline_ns: int) -> PutBatch | None
     if puts is None:
         return None
     keys, values = puts.keys, puts.values
-    limits = gateway.kv_limits
-    if not 0 < len(keys) <= gateway.settings.batch_operations_max or max(map(len, keys)) > limits.key_bytes_max:
-        return None
-    if max(map(len, values)) > limits.value_bytes_max:
+    if not 0 < len(keys) <= gateway.settings.batch_operations_max or not all_fit(keys, values, gateway.kv_limits):
         return None
     owners = gateway.routes.slot_owners()
     shards = [owners[slot_of(key)] for key in keys]

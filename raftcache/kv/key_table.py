@@ -56,7 +56,7 @@ class KeyTable:
         for lo, hi in ranges:
             owned[lo:hi] = b"\1" * (hi - lo)
         self.owned = bytes(owned)
-        self.has_foreign = any(count and not owned[slot] for slot, count in self.hashes.counts.items())
+        self.has_foreign = any(not owned[slot] for slot in self.hashes.counts())
 
     def get(self, key: bytes, namespace: int = DEFAULT_NAMESPACE) -> KeyEntry | None:
         """The key as stored. Raises: `Corruption`, also where the records hide a key; `UnsupportedVersion`."""
@@ -83,10 +83,8 @@ class KeyTable:
 
         Everything is inlined, because a node spends most of its CPU time here.
         """
-        records, changes = self.records, self.changes
-        active, below = records.active, records.below
-        counts, sums, touched = self.hashes.counts, self.hashes.sums, self.hashes.touched
-        digest, pack, number = xxh3_64_digest, RECORD_HEAD.pack, int.from_bytes
+        records, changes, active = self.records, self.changes, self.records.active
+        digest, pack, unpack, number = xxh3_64_digest, RECORD_HEAD.pack, RECORD_HEAD.unpack_from, int.from_bytes
         prefix, owned = DEFAULT_PREFIX, self.owned
         if namespace != DEFAULT_NAMESPACE:
             prefix, owned = data_prefix(namespace), _ALL_SLOTS
@@ -105,7 +103,7 @@ class KeyTable:
             value = values[position]
             old = active.get(record_key)
             if old is None:
-                old = below(record_key)
+                old = records.below(record_key)
                 if old is None:
                     self.fingerprints.add(record_key)
                 elif digest(record_key + old[:-HASH_BYTES], seed) != old[-HASH_BYTES:] or len(old) < RECORD_BYTES_MIN:
@@ -113,31 +111,31 @@ class KeyTable:
                 records.admit(record_key)
             else:
                 grown -= len(old)
+            page, at = self.hashes.touch(slot // PAGE_SLOTS), slot % PAGE_SLOTS
             if old is None:
                 assert value is not None, f"{key[:80]!r} is removed, and was not there"
-                counts[slot] = counts.get(slot, 0) + 1
-                total = sums.get(slot, 0)
+                page.counts[at] += 1
+                total = page.sums[at]
                 head = pack(RECORD_VERSION, 0, revision, revision, 1)
             else:
-                version, flags, created, _, writes = RECORD_HEAD.unpack_from(old)
+                version, flags, created, _, writes = unpack(old)
                 if version != RECORD_VERSION or flags:
                     decode_record(record_key, old)  # Raises for a newer release's record.
-                total = sums[slot] - number(old[-HASH_BYTES:], "big")
+                total = page.sums[at] - number(old[-HASH_BYTES:])
                 head = pack(RECORD_VERSION, 0, created, revision, writes + 1)
             if value is None:
                 self.fingerprints.remove(record_key)
-                counts[slot] -= 1
+                page.counts[at] -= 1
                 active[record_key] = None
                 records.removed += 1
-                sums[slot] = total
+                page.sums[at] = total
             else:
                 body = head + value
                 sealed = digest(record_key + body, seed)
                 record = body + sealed
                 active[record_key] = record
                 grown += len(record)
-                sums[slot] = total + number(sealed, "big")
-            touched[slot // PAGE_SLOTS] = None
+                page.sums[at] = total + number(sealed)
             if changes is not None:
                 replaced = 0 if old is None else RECORD_HEAD.unpack_from(old)[3]
                 changes.append(Change(namespace, key, replaced, revision, value))  # type: ignore[arg-type]

@@ -19,6 +19,7 @@ XXH3 finds damage; it is not built to withstand somebody who can choose records 
 """
 
 from struct import Struct
+from typing import Final
 
 from xxhash import xxh3_64_digest
 
@@ -33,22 +34,22 @@ TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
 
-DEFAULT_NAMESPACE = 0
-SYSTEM_NAMESPACE = 1
+DEFAULT_NAMESPACE: Final = 0
+SYSTEM_NAMESPACE: Final = 1
 """Keys of the catalog; reachable from inside the node only."""
 
-DATA_PREFIX_BYTES = 5
+DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")
 
-RECORD_VERSION = 1
+RECORD_VERSION: Final = 1
 _RESERVED = 0x01
 """Flag: 16 more bytes follow the head, lease and expiry. Nothing writes it yet; reading it works."""
-RECORD_HEAD = Struct(">BBQQQ")
+RECORD_HEAD: Final = Struct(">BBQQQ")
 """Version, flags, create revision, mod revision, version (count of writes since creation)."""
 _RESERVED_PART = Struct(">QQ")
 
-HASH_BYTES = 8
-RECORD_BYTES_MIN = RECORD_HEAD.size + HASH_BYTES
+HASH_BYTES: Final = 8
+RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
 
 
 def table_end(table: bytes) -> bytes:
@@ -61,7 +62,7 @@ def data_prefix(namespace: int) -> bytes:
     return TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
-DEFAULT_PREFIX = data_prefix(DEFAULT_NAMESPACE)
+DEFAULT_PREFIX: Final = data_prefix(DEFAULT_NAMESPACE)
 
 
 # --- The seal ----------------------------------------------------------------------------------------------------

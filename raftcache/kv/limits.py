@@ -132,6 +132,12 @@ def check_value(value: bytes, limits: KvLimits) -> None:
         )
 
 
+def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
+    """Whether `check_key` and `check_value` accept all of them."""
+    key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
+    return all(0 < len(key) <= key_bytes_max for key in keys) and all(len(value) <= value_bytes_max for value in values)
+
+
 def check_reserved(ttl_ms: int, lease: int) -> None:
     """Raises: `InvalidRequest` where either is set."""
     for name, value in (("ttl_ms", ttl_ms), ("lease", lease)):

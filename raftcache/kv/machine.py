@@ -36,8 +36,8 @@ from raftcache.kv.layout import TABLE_DATA, decode_record, hash_of, table_end
 from raftcache.kv.limits import (
     CEILINGS,
     KEY_BYTES_CEILING,
-    VALUE_BYTES_CEILING,
     KvLimits,
+    all_fit,
     check_ranges,
     shown,
 )
@@ -72,10 +72,10 @@ from raftcache.kv.state_hash import StateHash
 
 FINGERPRINTS_AT_ONCE = 4096
 """A state with fewer keys is covered before it serves anything."""
-STORE_RECORDS = 96
+STORE_RECORDS = 64
 STORE_BYTES = 256 << 10
 """Of one `store_some`: small records take 1 to 2 us each, large ones 1 us per KiB."""
-STORE_PAGES = 8
+STORE_PAGES = 6
 STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
 
@@ -271,12 +271,10 @@ class Machine:
         """Apply the puts of a run together, with the same effect as one by one. Returns None, and does nothing, if any of them
         might be refused or is a repetition."""
         keys, count = run.keys, len(run.keys)
-        slots = list(map(slot_of, keys))
-        if (run.slots and slots != run.slots) or not all(map(self._keys.owned.__getitem__, slots)):
+        slots, owned = [slot_of(key) for key in keys], self._keys.owned
+        if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
             return None
-        if max(map(len, keys)) > KEY_BYTES_CEILING or not min(map(len, keys)):
-            return None
-        if max(map(len, run.values)) > VALUE_BYTES_CEILING:
+        if not all_fit(keys, run.values, CEILINGS):
             return None
         session = self._sessions.admit_run(run.stamp, count, index, position)
         if session is None:

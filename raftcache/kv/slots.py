@@ -8,20 +8,23 @@ such as `a{}{b}` has an empty first pair of braces and is hashed whole, as in Re
 """
 
 from binascii import crc_hqx
+from typing import Final
 
 from raftcache.ids import Slot
 
-SLOT_COUNT = 16384
+SLOT_COUNT: Final = 16384
 """Redis Cluster's number: small enough that an ownership map is 2 KiB of bits, large enough for 1,000 shards."""
 
 SHARD_WIDE = Slot(-1)
 """In a command or a request: no slot; the operation concerns the shard as a whole."""
 
+_OPENING_BRACE: Final = 0x7B
+
 
 def slot_of(key: bytes) -> Slot:
     """The slot of `key`, in `[0, SLOT_COUNT)`."""
-    start = key.find(b"{")
-    if start >= 0:
+    if _OPENING_BRACE in key:  # far cheaper than `find`
+        start = key.find(b"{")
         end = key.find(b"}", start + 1)
         if end > start + 1:
             key = key[start + 1 : end]

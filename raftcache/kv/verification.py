@@ -94,7 +94,7 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
         found.add(f"the configuration of index {configuration.index} is past the applied index {state.applied_index}")
     stored = StateHash.load(records)
     # The others are empty on both sides.
-    for slot in sorted({*stored.counts, *actual.counts}):
+    for slot in sorted({*stored.counts(), *actual.counts()}):
         if stored.of(Slot(slot)) != actual.of(Slot(slot)):
             found.slots.append(Slot(slot))
             found.add(
@@ -115,6 +115,6 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
             f"the shard has {len(sessions)} sessions, and {state.session_count} were stored, or their hash differs"
         )
     owned = [range(lo, hi) for lo, hi in ownership.ranges]
-    for slot, count in actual.counts.items():
+    for slot, count in actual.counts().items():
         if not any(slot in part for part in owned):
             found.foreign_count += count

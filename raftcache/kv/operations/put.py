@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
 from struct import Struct, pack, unpack_from
 from typing import Final
 
@@ -15,6 +14,7 @@ from raftcache.kv.limits import (
     KEY_BYTES_CEILING,
     VALUE_BYTES_CEILING,
     KvLimits,
+    all_fit,
     check_key,
     check_reserved,
     check_value,
@@ -127,10 +127,9 @@ class PutMany(Operation):
                 f"many puts have {len(keys)} keys and {len(values)} values; they have as many, and one at least"
             )
         # All at once; one by one only to find the one that is wrong.
-        if not min(map(len, keys)) or max(map(len, keys)) > limits.key_bytes_max:
+        if not all_fit(keys, values, limits):
             for key in keys:
                 check_key(key, limits)
-        if max(map(len, values)) > limits.value_bytes_max:
             for value in values:
                 check_value(value, limits)
         return SHARD_WIDE
@@ -163,8 +162,7 @@ class PutMany(Operation):
         (count,) = reader.unpack(_COUNT)
         if not count:
             raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
-        lengths = unpack_from(f">{count}H{count}I", reader.data, reader.at)
-        ends = list(accumulate(lengths, initial=reader.at + 6 * count))
-        parts = [reader.data[start:end] for start, end in pairwise(ends)]
-        reader.at = ends[-1]
+        lengths: tuple[int, ...] = unpack_from(f">{count}H{count}I", reader.data, reader.at)
+        reader.at += 6 * count
+        parts = [reader.take(size) for size in lengths]
         return PutMany(parts[:count], parts[count:])
