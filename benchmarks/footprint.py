@@ -74,19 +74,25 @@ def many_keys(system: Raftcache, count: int, say: Callable[[str], None]) -> dict
     found["restart_one_seconds"] = time.monotonic() - began
     say(f"  a follower serves {found['restart_one_seconds']:.2f} s after kill -9")
     healed(system)
+    found["restart_all_seconds"] = restart_all(system, last)
+    say(f"  all three serve {found['restart_all_seconds']:.2f} s after kill -9 of all")
+    _, revision, _ = system.read(last)
+    if revision < count:
+        raise RuntimeError(f"{count} keys were acknowledged, the revision is {revision} after the restart")
+    return found
+
+
+def restart_all(system: Raftcache, key: bytes) -> float:
+    """Seconds from kill -9 of all nodes until each of them reads `key`."""
     for node in system.cluster.nodes:
         node.kill()
     began = time.monotonic()
     for node in system.cluster.nodes:
         node.start(wait=False)
-    _until_serving(system.cluster.nodes, last, types_pb2.CONSISTENCY_LINEARIZABLE)
-    found["restart_all_seconds"] = time.monotonic() - began
-    say(f"  all three serve {found['restart_all_seconds']:.2f} s after kill -9 of all")
+    _until_serving(system.cluster.nodes, key, types_pb2.CONSISTENCY_LINEARIZABLE)
+    seconds = time.monotonic() - began
     healed(system)
-    _, revision, _ = system.read(last)
-    if revision < count:
-        raise RuntimeError(f"{count} keys were acknowledged, the revision is {revision} after the restart")
-    return found
+    return seconds
 
 
 def _until_serving(nodes: list[Node], key: bytes, consistency: types_pb2.Consistency.ValueType) -> None:

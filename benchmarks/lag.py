@@ -30,16 +30,17 @@ def under_load(system: Raftcache, plan: Plan) -> tuple[dict[str, NodeLag], dict[
     fill(system, keys)
     addresses, requests = random_requests(system, "put", keys)
     unary(system, plan, "", system.put_path, requests, OUTSTANDING, seconds=plan.warm_up_seconds, addresses=addresses)
-    before = _scrape(system)
+    before = scrape(system)
     load = "put, event loop's lag"
     idle = idle_loop.start(plan.seconds)
     unary(system, plan, load, system.put_path, requests, OUTSTANDING, writes=True, addresses=addresses)
-    after = _scrape(system)
+    after = scrape(system)
     beside = idle_loop.finish(idle, plan.seconds)
     return {name: lag_between(before[name], after[name]) for name in after}, beside
 
 
-def _scrape(system: Raftcache) -> dict[str, dict[str, float]]:
+def scrape(system: Raftcache) -> dict[str, dict[str, float]]:
+    """The metrics of each node, by its name."""
     return {node.name: prometheus.fetch(node.admin_address) for node in system.cluster.nodes}
 
 

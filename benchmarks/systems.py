@@ -142,10 +142,12 @@ class Raftcache:
 
 
 @contextlib.contextmanager
-def raftcache_cluster(directory: Path, *, shards: int = 1, front: str = "http2") -> Iterator[Raftcache]:
-    """Three fresh nodes with default settings but for their front, gone afterwards with their data."""
+def raftcache_cluster(
+    directory: Path, *, shards: int = 1, front: str = "http2", release: Path | None = None
+) -> Iterator[Raftcache]:
+    """Three fresh nodes with default settings but for their front, gone afterwards with their data. `release`: see `Node`."""
     try:
-        with running(directory, nodes=3, shards=shards, settings={"front.kind": front}) as cluster:
+        with running(directory, nodes=3, shards=shards, settings={"front.kind": front}, release=release) as cluster:
             system = Raftcache(cluster)
             system.settle()
             yield system

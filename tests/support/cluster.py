@@ -339,9 +339,12 @@ def running(
     shards: int = 4,
     settings: dict[str, object] | None = None,
     credentials: grpc.ChannelCredentials | None = None,
+    release: Path | None = None,
 ) -> Iterator[Cluster]:
     """A started cluster, gone afterwards."""
     cluster = Cluster(root, nodes=nodes, shards=shards, settings=settings, credentials=credentials)
+    for node in cluster.nodes:
+        node.release = release
     try:
         cluster.start()
         yield cluster

@@ -1,0 +1,151 @@
+"""Small differences, by alternating pairs: `python -m benchmarks.pairs --help`.
+
+A shared machine changes its speed within minutes, by more than most changes of the code do. So both sides take short turns, and
+the result is the mean ratio of neighbouring turns, with its 95 % confidence interval. Both sides must be the same kind of build.
+
+    --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart
+    without it     variants of one load in this tree: a batch under a session beside one without
+"""
+
+import argparse
+import contextlib
+import itertools
+import math
+import random
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from benchmarks import failures, footprint, lag, prometheus
+from benchmarks.loader import Requests
+from benchmarks.messages import framed
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.systems import BATCH, CALL_SECONDS, GET, PUT, SHARD, Raftcache, raftcache_cluster
+from benchmarks.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, random_requests, unary
+from raftcache.v1 import kv_pb2, types_pb2
+
+TURN_SECONDS = 0.5
+LAG_TURN_SECONDS = 3.0
+BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_TURN = 100, 8, 400
+"""Within `limits.session_window`."""
+RESTART_KEYS = 300_000
+SLOW_PAIRS = 6
+"""Of the measurements whose turn takes seconds."""
+
+Turn = Callable[[], float]
+"""Measures once. Less is better."""
+
+
+def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+    """Second by first: the geometric mean, and the bounds of its 95 % confidence interval. Needs three pairs."""
+    logarithms = [math.log(second / first) for first, second in pairs]
+    student = 1.96 + 2.4 / (len(pairs) - 2)  # Student's t, within 2 %
+    mean, error = statistics.fmean(logarithms), student * statistics.stdev(logarithms) / math.sqrt(len(pairs))
+    return math.exp(mean), math.exp(mean - error), math.exp(mean + error)
+
+
+def compare(what: str, count: int, first: Turn, second: Turn) -> None:
+    """Prints one line. Who goes first alternates."""
+    pairs = [(first(), second()) if number % 2 else (second(), first())[::-1] for number in range(count)]
+    ratio, lo, hi = mean_ratio(pairs)
+    medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
+    say(f"{what:52} {medians[0]:8.2f} {medians[1]:8.2f}   {ratio:.3f} ({lo:.3f} to {hi:.3f}), {count} pairs")
+
+
+def cpu_us(
+    system: Raftcache,
+    path: str,
+    requests: Requests,
+    outstanding: int,
+    seconds: float = TURN_SECONDS,
+    operations: int = 1,
+) -> float:
+    """CPU time of all nodes per operation. Raises: `RuntimeError` where the load was not what it claims."""
+    plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
+    measured = unary(system, plan, "", path, requests, outstanding, operations=operations, writes=path != GET)
+    if measured.problems:
+        raise RuntimeError(measured.problems)
+    return measured.cpu_us
+
+
+# --- Two trees ------------------------------------------------------------------------------------------------------
+
+
+def trees(old: Raftcache, new: Raftcache, count: int) -> None:
+    """What a change must not make worse."""
+    loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
+
+    def both(what: str, pairs: int, turn: Callable[..., float], *arguments: object) -> None:
+        compare(what, pairs, partial(turn, old, *arguments), partial(turn, new, *arguments))
+
+    for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
+        what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
+        both(what, count, cpu_us, path, loads[path], outstanding)
+    both("mean lag of the event loops, puts at 256, ms", SLOW_PAIRS, _lag_ms, loads[PUT])
+    both("kill -9 of the leader to the next write, s", SLOW_PAIRS, _failover_seconds)
+
+
+def _lag_ms(system: Raftcache, puts: Requests) -> float:
+    before = lag.scrape(system)
+    cpu_us(system, PUT, puts, lag.OUTSTANDING, LAG_TURN_SECONDS)
+    after = lag.scrape(system)
+    return 1000 * statistics.fmean(prometheus.mean_between(before[name], after[name], lag.LAG) for name in after)
+
+
+def _failover_seconds(system: Raftcache) -> float:
+    (seconds,) = failures.new_leader(system, 1, lambda _: None)
+    failures.healed(system)
+    return seconds
+
+
+# --- Variants of a load ---------------------------------------------------------------------------------------------
+
+
+def variants(system: Raftcache, count: int) -> None:
+    """What a feature costs those who use it."""
+    plain, stamped = partial(_batches_us, system, stamped=False), partial(_batches_us, system, stamped=True)
+    compare("put of a batch; under a session, CPU us", count, plain, stamped)
+
+
+def _batches_us(system: Raftcache, *, stamped: bool) -> float:
+    stub = system.cluster.kv(system.leader_node())
+    session = stub.OpenSession(kv_pb2.OpenSessionRequest(shard=SHARD), timeout=CALL_SECONDS).session
+    dice, keys, bodies = random.Random(SEED), keys_of(KEYS), []
+    for first in range(1, BATCHES_PER_TURN * BATCH_PUTS, BATCH_PUTS):
+        batch = kv_pb2.BatchRequest()
+        unacked = max(1, first - BATCHES_OUTSTANDING * BATCH_PUTS)
+        for sequence, key in enumerate(dice.sample(keys, BATCH_PUTS), first):
+            stamp = types_pb2.SessionStamp(session=session, sequence=sequence, first_unacked=unacked)
+            batch.operations.add(put=kv_pb2.PutRequest(key=key, value=VALUE, stamp=stamp if stamped else None))
+        bodies.append((0, framed(batch.SerializeToString())))
+    return cpu_us(system, BATCH, iter(bodies), BATCHES_OUTSTANDING, CALL_SECONDS, BATCH_PUTS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--old", type=Path, metavar="TREE", help="a directory with another `raftcache` package in it")
+    parser.add_argument("--pairs", type=int, default=20, help="of each short measurement (default 20)")
+    options = parser.parse_args()
+    numbers = itertools.count()
+    with scratch_directory(TOP / "build") as scratch:
+
+        @contextlib.contextmanager
+        def filled(tree: Path | None, keys: int) -> Iterator[Raftcache]:
+            with raftcache_cluster(scratch / str(next(numbers)), release=tree) as system:
+                fill(system, keys_of(keys))
+                yield system
+
+        if options.old is None:
+            with filled(None, KEYS) as system:
+                variants(system, options.pairs)
+            return
+        with filled(options.old.resolve(), KEYS) as old, filled(None, KEYS) as new:
+            trees(old, new, options.pairs)
+        with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:
+            turns = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
+            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", SLOW_PAIRS, *turns)
+
+
+if __name__ == "__main__":
+    main()
