@@ -43,6 +43,8 @@ BUILD_IN_STATUS: Final = 2
 """Nodes tell each other which build they run."""
 CLUSTER_SETTINGS: Final = 2
 """The directory keeps settings of the cluster, and voters keep by the clock what read leases rely on."""
+CACHE: Final = 2
+"""Keys expire, and log entries tell the time of day. Also the other commands of a cache."""
 
 NEWEST: Final = 2
 """The newest level that this release knows."""

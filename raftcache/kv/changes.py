@@ -16,22 +16,44 @@ Without subscribers nothing is collected.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import IntEnum
 
 from raftcache.ids import Index, Revision
+from raftcache.kv.layout import data_prefix, decode_record
+from raftcache.kv.results import KeyEntry
+
+
+class ChangeKind(IntEnum):
+    """What happened to a key."""
+
+    PUT = 1
+    DELETED = 2
+    EXPIRED = 3
+    """Also before a put, at its revision, if the put finds an expired key."""
+    EVICTED = 4
+    RETIMED = 5
+    """It got another lifetime. That takes no revision: the change has the shard's latest one."""
 
 
 @dataclass(slots=True)
 class Change:
-    """One write or removal of one key."""
+    """One change of one key."""
 
+    kind: ChangeKind
     namespace: int
     key: bytes
-    replaced: Revision
-    """The revision of the value that was there; 0 where the key was absent."""
     revision: Revision
-    """Of this change."""
-    value: bytes | None
-    """What is there now; None: the key was removed."""
+    old: bytes | None
+    new: bytes | None
+    """The key's records before and after it; None: absent. Only whoever needs them pays for decoding."""
+
+    def before(self) -> KeyEntry | None:
+        """What was there."""
+        return None if self.old is None else decode_record(data_prefix(self.namespace) + self.key, self.old)
+
+    def after(self) -> KeyEntry | None:
+        """What is there now."""
+        return None if self.new is None else decode_record(data_prefix(self.namespace) + self.key, self.new)
 
 
 Subscriber = Callable[[Index, list[Change]], None]

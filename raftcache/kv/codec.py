@@ -1,6 +1,6 @@
 """Bytes of log entries, commands and operations: what stands in the log, and what nodes forward to each other.
 
-A batch is one log entry: a version, the proposer's time stamp, and its commands one after the other. `fields.py` says how a
+A batch is one log entry: a version, the shard's time, from version 2 on the time of day, and its commands one after the other. `fields.py` says how a
 command or an operation stands in it.
 
 Rules of this file:
@@ -20,7 +20,7 @@ from struct import error as struct_error
 from raftcache.ids import Slot
 from raftcache.kv.fields import HEAD, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.kv.layout import MalformedBytes, newer
-from raftcache.kv.operations import Command, Operation, Put, PutMany, SessionStamp
+from raftcache.kv.operations import Command, Operation, Put, PutMany, SessionStamp, TtlKind
 from raftcache.kv.operations.operation import KINDS, TAGS, read_operation, write_operation
 from raftcache.kv.operations.put import NUMBERED
 from raftcache.kv.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
@@ -38,7 +38,8 @@ __all__ = [
     "encode_result",
 ]
 
-BATCH_VERSION = 1
+BATCH_VERSION = 2
+"""From the feature level `CACHE` on. Below it leaders write version 1."""
 OPERATION_VERSION = 1
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
@@ -46,6 +47,8 @@ COMMANDS_PER_BATCH_MAX = 1 << 20
 
 _BATCH = Struct(">BQI")
 """Version, proposed_ms, count of commands."""
+_TIME_OF_DAY = Struct(">QQ")
+"""In version 2: the earliest and the latest that it can be, by the wall clocks of the voters."""
 _PUT = TAGS[Put]
 _PUT_MANY = TAGS[PutMany]
 
@@ -69,23 +72,33 @@ class PutRun:
     """Of the first."""
     by_column: bool = False
     """Whether they stand in the log by column under this one stamp, which needs the feature level `NUMBERED_PUTS`."""
+    ttl_ms: int = 0
+    """Of each; by column only."""
 
     def commands(self) -> list[Command]:
         """One by one."""
         stamp, slots = self.stamp, self.slots or list(map(slot_of, self.keys))
         return [
-            Command(Put(key, value), slot, SessionStamp(stamp.session, stamp.sequence + place, stamp.first_unacked))
+            Command(
+                Put(key, value, ttl_ms=self.ttl_ms),
+                slot,
+                SessionStamp(stamp.session, stamp.sequence + place, stamp.first_unacked),
+            )
             for place, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
         ]
 
 
 def run_of(puts: PutMany, first: SessionStamp, *, by_column: bool) -> PutRun:
     """The puts under consecutive numbers of a session."""
-    return PutRun(puts.keys, puts.values, [] if by_column else list(map(slot_of, puts.keys)), first, by_column)
+    if by_column or puts.ttl_ms:
+        return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms)
+    return PutRun(puts.keys, puts.values, list(map(slot_of, puts.keys)), first)
 
 
-def encode_batch(commands: Sequence[Command | PutRun], *, proposed_ms: int) -> bytes:
-    """The data of one log entry. About 1 us for each plain put.
+def encode_batch(
+    commands: Sequence[Command | PutRun], *, proposed_ms: int, time_of_day: tuple[int, int] | None = None
+) -> bytes:
+    """The data of one log entry. About 1 us for each plain put. Without `time_of_day` it has version 1.
 
     Raises: `ValueError` where a number does not fit its field.
     """
@@ -98,7 +111,7 @@ def encode_batch(commands: Sequence[Command | PutRun], *, proposed_ms: int) -> b
                 if command.by_column:
                     writer = FieldWriter(parts, SHARD_WIDE, command.stamp)
                     writer.tag = _PUT_MANY
-                    PutMany(command.keys, command.values).encode_with(writer, NUMBERED)
+                    PutMany(command.keys, command.values, command.ttl_ms).encode_with(writer, NUMBERED)
                 else:
                     count += len(command.keys) - 1
                     _encode_run(parts, command)
@@ -111,6 +124,7 @@ def encode_batch(commands: Sequence[Command | PutRun], *, proposed_ms: int) -> b
                 and not operation.conditions
                 and not operation.return_previous
                 and not (operation.ttl_ms or operation.lease or operation.namespace)
+                and operation.ttl_kind is TtlKind.FIXED
             ):
                 key = operation.key
                 value = operation.value
@@ -124,7 +138,10 @@ def encode_batch(commands: Sequence[Command | PutRun], *, proposed_ms: int) -> b
             else:
                 write_operation(FieldWriter(parts, command.slot, stamp), operation)
         assert count <= COMMANDS_PER_BATCH_MAX, f"{count} commands, at most {COMMANDS_PER_BATCH_MAX}"
-        parts[0] = _BATCH.pack(BATCH_VERSION, proposed_ms, count)
+        if time_of_day is None:
+            parts[0] = _BATCH.pack(1, proposed_ms, count)
+        else:
+            parts[0] = _BATCH.pack(BATCH_VERSION, proposed_ms, count) + _TIME_OF_DAY.pack(*time_of_day)
         return b"".join(parts)
     except struct_error as error:
         raise ValueError(f"a batch of {len(commands)} commands cannot be encoded: {error}") from error
@@ -144,12 +161,12 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     Raises: `MalformedBytes`, or `UnsupportedVersion` for a newer release's batch.
     """
     try:
-        if data[0] != BATCH_VERSION:
+        if not 1 <= data[0] <= BATCH_VERSION:
             raise _version_error("the batch", found=data[0], known=BATCH_VERSION)
         _, proposed_ms, count = _BATCH.unpack_from(data)
         if count > COMMANDS_PER_BATCH_MAX:
             raise MalformedBytes(f"the batch claims {count} commands, at most {COMMANDS_PER_BATCH_MAX}")
-        at = _BATCH.size
+        at = _commands_at(data)
         commands: list[Command | PutRun] = []
         append = commands.append
         run: PutRun | None = None
@@ -216,7 +233,22 @@ def _begun(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
 
 def begins_with_data(data: bytes) -> bool:
     """Whether the first command of an entry may add to the state. Reads one byte only: a full disk calls it again and again."""
-    return len(data) > _BATCH.size and KINDS[data[_BATCH.size]].grows()
+    at = _commands_at(data)
+    return len(data) > at and KINDS[data[at]].grows()
+
+
+def shard_time_of(data: bytes) -> int:
+    """The shard time at which an entry was proposed. Reads no commands, and never raises."""
+    return int.from_bytes(data[1:9])
+
+
+def time_of_day_of(data: bytes) -> tuple[int, int]:
+    """The earliest and the latest time of day at which a well-formed entry was proposed; zeros where it does not say."""
+    return (0, 0) if data[0] == 1 else _TIME_OF_DAY.unpack_from(data, _BATCH.size)
+
+
+def _commands_at(data: bytes) -> int:
+    return _BATCH.size if data.startswith(b"\1") else _BATCH.size + _TIME_OF_DAY.size
 
 
 def encode_operation(operation: Operation) -> bytes:

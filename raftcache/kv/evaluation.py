@@ -1,13 +1,14 @@
 """The keys of a shard as one command sees them: the state, and the command's own writes over it.
 
 Rules of this file:
-- nothing is written here: the state machine makes `writes` once the command can no longer be refused. So a refused
+- nothing is written before `commit`, which the state machine calls once the command can no longer be refused. So a refused
   command has changed nothing;
-- a command sees its own writes, and reads no record twice.
+- a command sees its own writes, sees no expired key, and reads no record twice.
 """
 
 from raftcache.ids import Revision
 from raftcache.kv.key_table import KeyTable
+from raftcache.kv.lifetime import FOREVER, Lifetime, TtlKind, continued
 from raftcache.kv.results import KeyEntry
 
 
@@ -21,6 +22,8 @@ class Evaluation:
         """What the command's writes will carry, if there are any: the shard's revision plus 1."""
         self.writes: dict[bytes, bytes | None] = {}
         """Key -> its new value, None = deleted. In the order of the operations, each key once."""
+        self._lifetimes: dict[bytes, Lifetime] = {}
+        """Of the keys in `writes`, and of those that only get another lifetime."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """What was read."""
 
@@ -35,16 +38,50 @@ class Evaluation:
             entry = self._stored[key]
         else:
             entry = self._stored[key] = self._keys.get(key, self._namespace)
-        if key not in self.writes:
+        lifetime = self._lifetimes.get(key)
+        if lifetime is None:
             return entry
-        value, revision = self.writes[key], self.revision
-        if value is None:
+        if key not in self.writes:
+            assert entry is not None, f"{key[:80]!r} got a lifetime, and is absent"
+            entry = KeyEntry(key, entry.value, entry.version, entry.create_revision, entry.mod_revision)
+        elif (value := self.writes[key]) is None:
             return None
-        if entry is None:
-            return KeyEntry(key, value, 1, revision, revision)
-        return KeyEntry(key, value, entry.version + 1, entry.create_revision, revision)
+        elif entry is None:
+            entry = KeyEntry(key, value, 1, self.revision, self.revision)
+        else:
+            entry = KeyEntry(key, value, entry.version + 1, entry.create_revision, self.revision)
+        entry.lease, entry.expiry_ms, entry.sliding_ms = lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms
+        return self._keys.if_alive(entry)
 
-    def put(self, key: bytes, value: bytes | None) -> None:
+    def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
+        """What a write asks for, in shard time. `entry` is what it finds."""
+        now_ms = self._keys.clock_ms
+        if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
+            return self._keys.fixed_lifetime(ttl_ms)
+        if kind is TtlKind.KEEP and entry is not None:
+            return continued(entry, now_ms)
+        if kind is TtlKind.SLIDING:
+            return Lifetime(now_ms + ttl_ms, ttl_ms)
+        if kind is TtlKind.UNTIL:
+            return Lifetime(max(1, now_ms + ttl_ms - self._keys.time_of_day_ms))
+        return FOREVER
+
+    def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
         """Write the key; None deletes it, and it must be there."""
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
         self.writes[key] = value
+        self._lifetimes[key] = lifetime
+
+    def retime(self, key: bytes, lifetime: Lifetime) -> None:
+        """Give the key, which must be there, another lifetime. Its version and revisions stay."""
+        self._lifetimes[key] = lifetime
+
+    def commit(self) -> None:
+        """Make the command's changes."""
+        writes, lifetimes = self.writes, self._lifetimes
+        if writes:
+            each = [lifetimes[key] for key in writes]
+            self._keys.write(list(writes), list(writes.values()), self._namespace, together=True, lifetimes=each)
+        for key, lifetime in lifetimes.items():
+            if key not in writes:
+                self._keys.retime(key, self._namespace, lifetime)

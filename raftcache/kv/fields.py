@@ -2,7 +2,7 @@
 
     tag u8 | flags u8 | slot i16 | key bytes u16 | value bytes u32
     [stamp: session u64, sequence u64, first unacked u64]         flag STAMPED, commands only
-    [reserved: namespace u32, ttl u64, lease u64]                 flag EXTENDED, where one of them is not 0
+    [namespace u32, ttl u64, lease u64]                           flag EXTENDED, where one of them is not 0
     [conditions: count u16, each kind u8 ...]                     flag CONDITIONED
     body of the tag | key | value
 
@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from raftcache.ids import Slot
 from raftcache.kv.layout import MalformedBytes
+from raftcache.kv.lifetime import TtlKind
 from raftcache.kv.sessions import SessionStamp
 from raftcache.kv.slots import SHARD_WIDE
 
@@ -37,7 +38,14 @@ CONDITIONED: Final = 0x20
 # These have no flag in the bytes; they complete `FieldReader.found`.
 KEY: Final = 0x100
 VALUE: Final = 0x200
-EXPIRY: Final = 0x400
+TTL_MS: Final = 0x400
+LEASE: Final = 0x800
+
+_TTL_KIND_SHIFT: Final = 2
+_TTL_KIND: Final = 0x07 << _TTL_KIND_SHIFT
+"""Three flags of the operations that have a `TtlKind`."""
+_TTL_KINDS: Final = list(TtlKind)
+TTL: Final = TTL_MS | _TTL_KIND
 
 
 class FieldWriter:
@@ -62,10 +70,13 @@ class FieldWriter:
         conditions: bytes = b"",
         namespace: int = 0,
         ttl_ms: int = 0,
+        ttl_kind: TtlKind = TtlKind.FIXED,
         lease: int = 0,
     ) -> None:
         """Add one operation. A field at its default takes no room. Raises: `struct.error` where a number does not fit."""
         flags |= self._flags
+        if ttl_kind is not TtlKind.FIXED:
+            flags |= ttl_kind << _TTL_KIND_SHIFT
         prefix = self._stamp
         if namespace or ttl_ms or lease:
             flags |= EXTENDED
@@ -96,7 +107,7 @@ class FieldReader:
             self.namespace, self.ttl_ms, self.lease = _EXTENSION.unpack_from(data, at)
             at += _EXTENSION.size
             if self.ttl_ms or self.lease:
-                found |= EXPIRY
+                found |= (TTL_MS if self.ttl_ms else 0) | (LEASE if self.lease else 0)
             elif not self.namespace:
                 raise MalformedBytes(f"operation before {at}: an extension without contents")
         if self._key_bytes:
@@ -111,6 +122,13 @@ class FieldReader:
         """Raises: `MalformedBytes` where there are other fields than these."""
         if self.found & ~fields:
             raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.found:#x}")
+
+    def ttl_kind(self) -> TtlKind:
+        """What `ttl_ms` means. Raises: `MalformedBytes`."""
+        number = (self.found & _TTL_KIND) >> _TTL_KIND_SHIFT
+        if number >= len(_TTL_KINDS):
+            raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")
+        return _TTL_KINDS[number]
 
     def unpack(self, form: Struct) -> tuple[Any, ...]:
         """The next numbers."""

@@ -1,50 +1,78 @@
 """The keys of one shard: the only place that reads and writes their records.
 
 Rules of this file:
-- `write` is the one way to change a key. Whatever depends on every change hangs there: the state hash, the fingerprints
-  that prove absence, and the list of changes for subscribers (`changes.py`);
+- `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
+  that prove absence, the usage of namespaces, the expiry index, and the list of changes for subscribers (`changes.py`);
+- an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
 - no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
 
 Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from xxhash import xxh3_64_digest
 
 from raftcache.ids import Revision, Slot
-from raftcache.kv.changes import Change
+from raftcache.kv.changes import Change, ChangeKind
+from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.fingerprints import Fingerprints
 from raftcache.kv.layout import (
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
     HASH_BYTES,
+    MORTAL,
     RECORD_BYTES_MIN,
     RECORD_HEAD,
     RECORD_VERSION,
+    SYSTEM_NAMESPACE,
     damaged,
     data_prefix,
     decode_record,
+    encode_lifetime,
+    expiry_of,
+    seal,
 )
+from raftcache.kv.lifetime import FOREVER, Lifetime
 from raftcache.kv.memtable import Memtable
+from raftcache.kv.meta import Usage
 from raftcache.kv.results import KeyEntry
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import PAGE_SLOTS, StateHash
 
-_ALL_SLOTS = b"\1" * SLOT_COUNT
+_ALL_SLOTS: Final = b"\1" * SLOT_COUNT
+_digest: Final = xxh3_64_digest
+_pack_head: Final = RECORD_HEAD.pack
+_unpack_head: Final = RECORD_HEAD.unpack_from
+_number: Final = int.from_bytes
+"""Looked up once: a node spends most of its CPU time in this file."""
 
 
 class KeyTable:
     """See the module."""
 
-    def __init__(self, records: Memtable, hashes: StateHash, revision: Revision) -> None:
+    def __init__(self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, Usage]) -> None:
         self.records = records
         self.hashes = hashes
         self.fingerprints = Fingerprints(records)
         self.revision = revision
         """Of the last write."""
+        self.usage = usage
+        """By namespace."""
+        self.expiries = ExpiryIndex(records, [namespace for namespace, used in usage.items() if used.expiring])
+        self.expiring = sum([used.expiring for used in usage.values()])
+        """Keys with a TTL, of all namespaces."""
+        self.clock_ms = 0
+        """Shard time, as of the last entry."""
+        self.time_of_day_ms = 0
+        """The earliest that it can be, by the entry that is being applied."""
+        self.ahead_ms = 0
+        """During a read: how far shard time has gone on since `clock_ms`, by the reader's estimate. 0 during an apply."""
+        self.hid_early = False
+        """Whether that read has missed a key which is expired by the estimate only."""
         self.owned = _ALL_SLOTS
-        """One byte per slot: 1 where the shard owns it. Only the default namespace is divided into slots."""
+        """One byte per slot: 1 where the shard owns it."""
         self.has_foreign = False
         """Whether there are records in slots that the shard does not own, which scans must skip."""
         self.changes: list[Change] | None = None
@@ -58,8 +86,15 @@ class KeyTable:
         self.owned = bytes(owned)
         self.has_foreign = any(not owned[slot] for slot in self.hashes.counts())
 
+    # --- Reading ------------------------------------------------------------------------------------------------------
+
     def get(self, key: bytes, namespace: int = DEFAULT_NAMESPACE) -> KeyEntry | None:
-        """The key as stored. Raises: `Corruption`, also where the records hide a key; `UnsupportedVersion`."""
+        """The key, unless it is absent or expired. Raises: `Corruption`, also where the records hide a key; `UnsupportedVersion`."""
+        entry = self.stored(key, namespace)
+        return None if entry is None else self.if_alive(entry)
+
+    def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
+        """The key, even if it is expired. Raises: as `get`."""
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         if record is None:
@@ -67,78 +102,164 @@ class KeyTable:
             return None
         return decode_record(record_key, record)
 
+    def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
+        """The entry with its remaining time; None if it is expired."""
+        if entry.expiry_ms:
+            entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
+            if entry.ttl_ms <= 0:
+                if entry.expiry_ms > self.clock_ms:
+                    self.hid_early = True
+                return None
+        return entry
+
+    def is_expired(self, key: bytes, namespace: int) -> bool:
+        """Whether the key is expired and not removed yet. Raises: as `get`."""
+        entry = self.stored(key, namespace)
+        return entry is not None and self.if_alive(entry) is None
+
+    def fixed_lifetime(self, ttl_ms: int) -> Lifetime:
+        """Of a key that is written now; 0: the write names no TTL."""
+        return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
+
+    # --- Writing ------------------------------------------------------------------------------------------------------
+
+    def put(self, keys: list[bytes], values: list[bytes], ttl_ms: int, slots: list[Slot] | None = None) -> list[int]:
+        """`write` for plain puts with one fixed TTL."""
+        return self.write(keys, values, slots=slots, lifetimes=[self.fixed_lifetime(ttl_ms)] * len(keys))
+
     def write(
         self,
-        keys: Sequence[bytes],
+        keys: list[bytes],
         values: Sequence[bytes | None],
         namespace: int = DEFAULT_NAMESPACE,
         *,
+        lifetimes: list[Lifetime],
         together: bool = False,
-        slots: Sequence[Slot] | None = None,
+        slots: list[Slot] | None = None,
     ) -> list[int]:
-        """Write `values` under `keys`, in order; None removes the key, which must be there.
+        """Write `values` under `keys`, in order; None deletes the key, which must be there.
 
-        Each write has a revision of its own, or all have one `together`. `slots` are those of the keys, if they are known. Returns the positions of keys in slots that the
-        shard does not own; they are not written. Raises: as `get`.
-
-        Everything is inlined, because a node spends most of its CPU time here.
+        Each write has a revision of its own, or all have one `together`. `slots` are those of the keys, if they are known. Returns the
+        positions of keys in slots that the shard does not own; they are not written. Raises: as `get`.
         """
-        records, changes, active = self.records, self.changes, self.records.active
-        digest, pack, unpack, number = xxh3_64_digest, RECORD_HEAD.pack, RECORD_HEAD.unpack_from, int.from_bytes
-        prefix, owned = DEFAULT_PREFIX, self.owned
-        if namespace != DEFAULT_NAMESPACE:
-            prefix, owned = data_prefix(namespace), _ALL_SLOTS
-        revision = self.revision + 1 if together else self.revision
-        grown = 0
+        prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
+        owned = _ALL_SLOTS if namespace == SYSTEM_NAMESPACE else self.owned
+        lifetime, flags, after_head = FOREVER, 0, b""
+        revision: int = self.revision + 1
         refused: list[int] = []
         for position, key in enumerate(keys):
             slot = slot_of(key) if slots is None else slots[position]
             if not owned[slot]:
                 refused.append(position)
                 continue
+            self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
+            record_key, value = prefix + key, values[position]
+            old = self._verified(record_key)
+            if value is None:
+                self._replace(ChangeKind.DELETED, namespace, key, record_key, slot, old, None)
+            else:
+                if lifetimes[position] is not lifetime:
+                    lifetime = lifetimes[position]
+                    flags, after_head = encode_lifetime(lifetime)
+                if old is not None and old[1] and 0 < expiry_of(old) <= self.clock_ms:
+                    self._replace(ChangeKind.EXPIRED, namespace, key, record_key, slot, old, None)
+                    old = None
+                if old is None:
+                    head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
+                else:
+                    _, _, created, _, writes = _unpack_head(old)
+                    head = _pack_head(RECORD_VERSION, flags, created, revision, writes + 1)
+                body = head + after_head + value if flags else head + value
+                record = body + _digest(record_key + body, len(record_key))
+                self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
             if not together:
                 revision += 1
-            record_key = prefix + key
-            seed = len(record_key)
-            value = values[position]
-            old = active.get(record_key)
-            if old is None:
-                old = records.below(record_key)
-                if old is None:
-                    self.fingerprints.add(record_key)
-                elif digest(record_key + old[:-HASH_BYTES], seed) != old[-HASH_BYTES:] or len(old) < RECORD_BYTES_MIN:
-                    raise damaged(record_key, old)
-                records.admit(record_key)
-            else:
-                grown -= len(old)
-            page, at = self.hashes.touch(slot // PAGE_SLOTS), slot % PAGE_SLOTS
-            if old is None:
-                assert value is not None, f"{key[:80]!r} is removed, and was not there"
-                page.counts[at] += 1
-                total = page.sums[at]
-                head = pack(RECORD_VERSION, 0, revision, revision, 1)
-            else:
-                version, flags, created, _, writes = unpack(old)
-                if version != RECORD_VERSION or flags:
-                    decode_record(record_key, old)  # Raises for a newer release's record.
-                total = page.sums[at] - number(old[-HASH_BYTES:])
-                head = pack(RECORD_VERSION, 0, created, revision, writes + 1)
-            if value is None:
-                self.fingerprints.remove(record_key)
-                page.counts[at] -= 1
-                active[record_key] = None
-                records.removed += 1
-                page.sums[at] = total
-            else:
-                body = head + value
-                sealed = digest(record_key + body, seed)
-                record = body + sealed
-                active[record_key] = record
-                grown += len(record)
-                page.sums[at] = total + number(sealed)
-            if changes is not None:
-                replaced = 0 if old is None else RECORD_HEAD.unpack_from(old)[3]
-                changes.append(Change(namespace, key, replaced, revision, value))  # type: ignore[arg-type]
-        records.active_bytes += grown
-        self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
         return refused
+
+    def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
+        """Remove keys at one revision, whatever their slots. Each must be stored, and named once. Raises: as `get`."""
+        if keys:
+            self.revision = Revision(self.revision + 1)
+        prefix = data_prefix(namespace)
+        for key in keys:
+            record_key = prefix + key
+            self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
+
+    def retime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+        """Give a stored key another lifetime, without a revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        old = self.records.get(record_key)
+        assert old is not None, f"{key[:80]!r} gets a lifetime, and is not there"
+        entry = decode_record(record_key, old)
+        flags, after_head = encode_lifetime(lifetime)
+        head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
+        record = seal(record_key, head + after_head + entry.value)
+        self._replace(ChangeKind.RETIMED, namespace, key, record_key, slot_of(key), old, record)
+
+    def _verified(self, record_key: bytes) -> bytes | None:
+        """The record that a write replaces. Raises: as `get`."""
+        old = self.records.active.get(record_key)
+        if old is None:
+            old = self.records.below(record_key)
+            if old is not None:
+                sealed = _digest(record_key + old[:-HASH_BYTES], len(record_key))
+                if sealed != old[-HASH_BYTES:] or len(old) < RECORD_BYTES_MIN:
+                    raise damaged(record_key, old)
+                if old[0] != RECORD_VERSION or old[1] > MORTAL:
+                    decode_record(record_key, old)  # Raises for a newer release's record.
+        return old
+
+    def _replace(
+        self,
+        kind: ChangeKind,
+        namespace: int,
+        key: bytes,
+        record_key: bytes,
+        slot: int,
+        old: bytes | None,
+        new: bytes | None,
+    ) -> None:
+        """Replace the verified record `old` by `new`; None: absent."""
+        page, at = self.hashes.touch(slot // PAGE_SLOTS), slot % PAGE_SLOTS
+        used = self.usage.get(namespace)
+        if used is None:
+            used = self.usage[namespace] = Usage()
+        total, added, old_expiry_ms, new_expiry_ms = page.sums[at], 0, 0, 0
+        if old is None:
+            assert new is not None, f"{key[:80]!r} is removed, and was not there"
+            self.fingerprints.add(record_key)
+            added = 1
+        else:
+            total -= _number(old[-HASH_BYTES:])
+            used.record_bytes -= len(old)
+            old_expiry_ms = expiry_of(old)
+        if new is None:
+            self.fingerprints.remove(record_key)
+            added = -1
+        else:
+            total += _number(new[-HASH_BYTES:])
+            used.record_bytes += len(new)
+            new_expiry_ms = expiry_of(new)
+        page.sums[at] = total
+        self.records.set(record_key, new)
+        if added:
+            page.counts[at] += added
+            used.keys += added
+            used.record_bytes += added * len(record_key)
+        if old_expiry_ms != new_expiry_ms:
+            self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if self.changes is not None:
+            self.changes.append(Change(kind, namespace, key, self.revision, old, new))
+
+    def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
+        order = self.expiries.of(namespace)
+        if old_ms:
+            order.discard(old_ms, key)
+        else:
+            self.expiries.added += 1
+        if new_ms:
+            order.add(new_ms, key)
+        if not (old_ms and new_ms):
+            added = 1 if new_ms else -1
+            self.usage[namespace].expiring += added
+            self.expiring += added

@@ -24,6 +24,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.results import KeyEntry
 
 RECORD_KEY_BYTES_MAX = 511
@@ -36,17 +37,20 @@ TABLE_SESSIONS = b"S"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
-"""Keys of the catalog; reachable from inside the node only."""
+"""Keys of the catalog; reachable from inside the node only. All other namespaces are divided into slots."""
 
 DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")
 
 RECORD_VERSION: Final = 1
-_RESERVED = 0x01
-"""Flag: 16 more bytes follow the head, lease and expiry. Nothing writes it yet; reading it works."""
 RECORD_HEAD: Final = Struct(">BBQQQ")
 """Version, flags, create revision, mod revision, version (count of writes since creation)."""
-_RESERVED_PART = Struct(">QQ")
+MORTAL: Final = 0x01
+"""Flag: lease and expiry follow the head."""
+SLIDING: Final = 0x02
+"""Flag, with `MORTAL` only: a sliding TTL follows them."""
+_LIFETIMES: Final = {MORTAL: Struct(">QQ"), MORTAL | SLIDING: Struct(">QQQ")}
+_EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
 HASH_BYTES: Final = 8
 RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
@@ -135,9 +139,30 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         )
     if version > RECORD_VERSION:
         raise newer(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
-    if version != RECORD_VERSION or flags != _RESERVED or len(record) < RECORD_BYTES_MIN + _RESERVED_PART.size:
+    form = _LIFETIMES.get(flags)
+    if version != RECORD_VERSION or form is None or len(record) < RECORD_BYTES_MIN + form.size:
         raise damaged(record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote")
-    lease, expiry_ms = _RESERVED_PART.unpack_from(body, RECORD_HEAD.size)
-    value = body[RECORD_HEAD.size + _RESERVED_PART.size :]
-    key = record_key[DATA_PREFIX_BYTES:]
-    return KeyEntry(key, value, writes, create_revision, mod_revision, lease, expiry_ms)
+    lifetime = form.unpack_from(body, RECORD_HEAD.size)
+    key, value = record_key[DATA_PREFIX_BYTES:], body[RECORD_HEAD.size + form.size :]
+    sliding_ms = lifetime[2] if flags & SLIDING else 0
+    return KeyEntry(key, value, writes, create_revision, mod_revision, lifetime[0], lifetime[1], sliding_ms)
+
+
+def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
+    """The flags of a record, and what stands between its head and its value."""
+    if lifetime.sliding_ms:
+        flags = MORTAL | SLIDING
+        return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
+    if lifetime.expiry_ms or lifetime.lease:
+        return MORTAL, _LIFETIMES[MORTAL].pack(lifetime.lease, lifetime.expiry_ms)
+    return 0, b""
+
+
+def expiry_of(record: bytes) -> int:
+    """When the key of a verified record expires, in shard time; 0: never."""
+    return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] else 0
+
+
+def namespace_of(record_key: bytes) -> int:
+    """The inverse of `data_prefix`."""
+    return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])

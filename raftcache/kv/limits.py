@@ -138,11 +138,10 @@ def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
     return all(0 < len(key) <= key_bytes_max for key in keys) and all(len(value) <= value_bytes_max for value in values)
 
 
-def check_reserved(ttl_ms: int, lease: int) -> None:
-    """Raises: `InvalidRequest` where either is set."""
-    for name, value in (("ttl_ms", ttl_ms), ("lease", lease)):
-        if value:
-            raise InvalidRequest(f"`{name}` is {value}, but it is reserved: this release stores no expiry; leave it 0")
+def check_lease(lease: int) -> None:
+    """Raises: `InvalidRequest` where it is set."""
+    if lease:
+        raise InvalidRequest(f"`lease` is {lease}, but it is reserved: this release has no leases; leave it 0")
 
 
 def check_namespace(namespace: int, *, internal: bool) -> None:

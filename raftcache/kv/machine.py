@@ -29,10 +29,12 @@ from dataclasses import dataclass
 from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, WrongShard
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.kv.changes import Subscriber
-from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch
+from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.kv.evaluation import Evaluation
+from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.layout import TABLE_DATA, decode_record, hash_of, table_end
+from raftcache.kv.lifetime import TTL_MS_MAX
 from raftcache.kv.limits import (
     CEILINGS,
     KEY_BYTES_CEILING,
@@ -42,9 +44,8 @@ from raftcache.kv.limits import (
     shown,
 )
 from raftcache.kv.memtable import Memtable
-from raftcache.kv.meta import STATE_KEY, Ownership, SessionLimits, State, StoredConfiguration
+from raftcache.kv.meta import STATE_KEY, Inventory, Ownership, SessionLimits, State, StoredConfiguration, count_usage
 from raftcache.kv.operations import (
-    DEFAULT_NAMESPACE,
     SYSTEM_NAMESPACE,
     CloseSession,
     Command,
@@ -52,6 +53,7 @@ from raftcache.kv.operations import (
     Get,
     GetResult,
     KeyOperation,
+    KeyUpkeep,
     OpenSession,
     Operation,
     Put,
@@ -107,7 +109,9 @@ class Machine:
             )
         self.applied_index = state.applied_index
         self.applied_term = state.applied_term
-        self.clock_ms = state.clock_ms
+        inventory = Inventory.load(records) or Inventory(0, count_usage(records))
+        self.time_of_day_ms = inventory.time_of_day_ms
+        """The latest that it can have been at `clock_ms`; 0 below the feature level `CACHE`."""
         ownership = Ownership.load(records)
         self.shard = ownership.shard
         self.epoch = ownership.epoch
@@ -115,7 +119,10 @@ class Machine:
         self._configuration = StoredConfiguration.load(records)
         self._configuration_touched = False
         self._ownership_touched = False
-        self._keys = KeyTable(self._records, StateHash.load(records), state.revision)
+        self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage)
+        self._keys.clock_ms = state.clock_ms
+        self._term = state.applied_term
+        """Of the entry that is being applied."""
         self.flushed: Flushed | None = self._position()
         """What the stored records are, if they are one state."""
         self._flushing: tuple[Flushed, State] | None = None
@@ -185,6 +192,21 @@ class Machine:
         return self._keys.revision
 
     @property
+    def clock_ms(self) -> int:
+        """Shard time, as of the last entry."""
+        return self._keys.clock_ms
+
+    @property
+    def expiring(self) -> int:
+        """Keys with a TTL."""
+        return self._keys.expiring
+
+    @property
+    def expiries(self) -> ExpiryIndex:
+        """The same keys, soonest first."""
+        return self._keys.expiries
+
+    @property
     def record_count(self) -> int:
         """Keys in the shard, of all namespaces."""
         return self._keys.hashes.record_count()
@@ -232,8 +254,13 @@ class Machine:
                 f"data, and report it"
             ) from error
         # The log orders time: a leader whose clock is behind does not turn it back.
-        if proposed_ms > self.clock_ms:
-            self.clock_ms = proposed_ms
+        keys = self._keys
+        passed_ms = max(0, proposed_ms - keys.clock_ms)
+        keys.clock_ms += passed_ms
+        keys.time_of_day_ms, latest_ms = time_of_day_of(data)
+        if latest_ms or self.time_of_day_ms:
+            # A leader that has not heard of the feature level yet tells none.
+            self.time_of_day_ms = latest_ms or self.time_of_day_ms + passed_ms
         results: list[Result] = []
         self._apply_commands(commands, index, 0, results)
         self._end(index, term)
@@ -274,13 +301,13 @@ class Machine:
         slots, owned = [slot_of(key) for key in keys], self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
             return None
-        if not all_fit(keys, run.values, CEILINGS):
+        if not all_fit(keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
             return None
         session = self._sessions.admit_run(run.stamp, count, index, position)
         if session is None:
             return None
         revision = self._keys.revision
-        refused = self._keys.write(keys, run.values, slots=slots)
+        refused = self._keys.put(keys, run.values, run.ttl_ms, slots)
         assert not refused, f"puts {refused[:5]} of a run at index {index} were refused after a look at their slots"
         self._sessions.keep_run(session, run.stamp.sequence, revision, count)
         return PutManyResult(self._keys.revision, count)
@@ -340,6 +367,8 @@ class Machine:
         if self._ownership_touched:
             Ownership(self.shard, self.epoch, self.ranges).store(records)
             self._ownership_touched = False
+        if self.time_of_day_ms:
+            Inventory(self.time_of_day_ms, self._keys.usage).store(records)
         records.freeze()
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush(records.stored)
@@ -408,23 +437,35 @@ class Machine:
 
     # --- Read ---
 
-    def read(self, operation: Operation, slot: Slot) -> Result:
-        """Answer a read from the state as applied; the caller has made sure that it is fresh enough.
+    @property
+    def hid_early(self) -> bool:
+        """Whether the last `read` missed a key that is expired by its `now_ms`, and not yet by the log."""
+        return self._keys.hid_early
+
+    def read(self, operation: Operation, slot: Slot, now_ms: int = 0) -> Result:
+        """Answer a read from the state as applied; the caller has made sure that it is fresh enough. Keys that expire by the shard time
+        `now_ms` are missed.
 
         A scan concerns the shard (`slot` -1), or is refused where the shard does not own `slot`; its limits are cut to
         those of this node. Raises: `Corruption`, `UnsupportedVersion`.
         """
         assert not self._halted, f"read after an entry past {self.applied_index} was half applied"
-        if type(operation) is Get:
+        self._keys.ahead_ms, self._keys.hid_early = max(0, now_ms - self._keys.clock_ms), False
+        if isinstance(operation, KeyOperation):
             key, namespace = operation.key, operation.namespace
-            if namespace == DEFAULT_NAMESPACE:
+            if namespace != SYSTEM_NAMESPACE:
                 if slot_of(key) != slot:
                     return _misrouted(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
             if not 0 < len(key) <= KEY_BYTES_CEILING or namespace > SYSTEM_NAMESPACE:
                 return self._refusal(operation)
-            return GetResult(self._keys.revision, self._keys.get(key, namespace))
+            if type(operation) is Get:
+                return GetResult(self._keys.revision, self._keys.get(key, namespace))
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            result = operation.evaluate(Evaluation(self._keys, namespace))
+            result.revision = self._keys.revision
+            return result
         assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
@@ -442,6 +483,8 @@ class Machine:
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
         assert term >= self.applied_term, f"entry {index} of term {term} after one of term {self.applied_term}"
         self._halted = True
+        self._term = term
+        self._keys.ahead_ms = 0
 
     def _end(self, index: Index, term: Term) -> None:
         self.applied_index = index
@@ -464,7 +507,7 @@ class Machine:
             if slot_of(key) != command.slot:
                 # Accounted to the wrong slot, the record would fail every later verification.
                 return _misrouted(key, command.slot)
-            if keys.write((key,), (operation.value,)):
+            if keys.put([key], [operation.value], operation.ttl_ms, [command.slot]):
                 return self._wrong_shard(command.slot)
             return WriteResult(keys.revision)
         try:
@@ -480,8 +523,12 @@ class Machine:
             return Failure(refusal.reason, refusal.message)
         match operation:
             case PutMany():
-                refused = keys.write(operation.keys, operation.values)
+                refused = keys.put(operation.keys, operation.values, operation.ttl_ms)
                 return PutManyResult(keys.revision, len(operation.keys), tuple(refused))
+            case KeyUpkeep():
+                if operation.term == self._term:
+                    operation.carry_out(keys)
+                return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
                 return SessionResult(keys.revision, self._sessions.open(index, position))
             case CloseSession():
@@ -497,8 +544,7 @@ class Machine:
         state = Evaluation(self._keys, operation.namespace)
         result = operation.evaluate(state)
         result.revision = state.revision_after
-        if state.writes:
-            self._keys.write(list(state.writes), list(state.writes.values()), operation.namespace, together=True)
+        state.commit()
         return result
 
     def _set_ownership(self, operation: SetOwnership) -> Result:

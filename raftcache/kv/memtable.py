@@ -72,12 +72,12 @@ class KeyOrder:
 
 
 class Memtable:
-    """`Records` over other records; see the module. The hot path of `KeyTable` writes `active` itself."""
+    """`Records` over other records; see the module."""
 
     def __init__(self, stored: Records) -> None:
         self.stored = stored
         self.active: dict[bytes, bytes | None] = {}
-        """Key -> record; None: removed. A key that is new here goes through `admit` first."""
+        """Key -> record; None: removed."""
         self.active_bytes = 0
         """What `active` takes in memory, roughly."""
         self.removed = 0
@@ -103,30 +103,31 @@ class Memtable:
             return self.frozen[key]
         return self.stored.get(key)
 
-    def admit(self, key: bytes) -> None:
-        """`key` gets an entry in `active` next."""
-        if key not in self.active:
-            self._active_order.add(key)
-            self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
-        elif self.active[key] is None:
-            self.removed -= 1
-
     def put(self, key: bytes, value: bytes) -> None:
         """Write a record."""
-        self._set(key, value)
+        self.set(key, value)
 
     def delete(self, key: bytes) -> bool:
         """Remove a record; whether there was one."""
         found = self.get(key) is not None
         if found:
-            self._set(key, None)
+            self.set(key, None)
         return found
 
-    def _set(self, key: bytes, record: bytes | None) -> None:
-        self.admit(key)
+    def set(self, key: bytes, record: bytes | None) -> None:
+        """Write a record; None removes it."""
         old = self.active.get(key)
-        self.active_bytes += (0 if record is None else len(record)) - (0 if old is None else len(old))
-        self.removed += record is None
+        if old is not None:
+            self.active_bytes -= len(old)
+        elif key in self.active:
+            self.removed -= 1
+        else:
+            self._active_order.add(key)
+            self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
+        if record is None:
+            self.removed += 1
+        else:
+            self.active_bytes += len(record)
         self.active[key] = record
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:

@@ -4,9 +4,10 @@
     M ownership       shard, epoch, slot ranges; written when they change
     M configuration   the group's members, opaque here; written when they change
     M sessions        the limits of sessions, which decide state; written once, at creation
+    M inventory       time of day, and what each namespace holds; at every flush from the feature level `CACHE` on
 
 Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
-`Machine.create` writes all four.
+`Machine.create` writes all but the inventory.
 """
 
 from dataclasses import dataclass
@@ -15,7 +16,19 @@ from struct import error as struct_error
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
-from raftcache.kv.layout import TABLE_META, damaged, newer, seal, unseal
+from raftcache.kv.layout import (
+    DATA_PREFIX_BYTES,
+    RECORD_BYTES_MIN,
+    TABLE_DATA,
+    TABLE_META,
+    damaged,
+    expiry_of,
+    namespace_of,
+    newer,
+    seal,
+    table_end,
+    unseal,
+)
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.records import Records
 from raftcache.kv.state_hash import HASH_BYTES
@@ -26,13 +39,16 @@ STATE_KEY = TABLE_META + b"state"
 OWNERSHIP_KEY = TABLE_META + b"ownership"
 CONFIGURATION_KEY = TABLE_META + b"configuration"
 SESSIONS_KEY = TABLE_META + b"sessions"
-META_KEYS = (CONFIGURATION_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
+INVENTORY_KEY = TABLE_META + b"inventory"
+META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
 _STATE = Struct(">BBQQQQQ16sQ16s")
 _OWNERSHIP = Struct(">BQQH")
 _RANGE = Struct(">HH")
 _CONFIGURATION = Struct(">BQQ")
 _SESSIONS = Struct(">BIQQI")
+_INVENTORY = Struct(">BQ")
+_USAGE = Struct(">IQQQ")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -172,6 +188,59 @@ class SessionLimits:
             reply_bytes_total_max=reply_bytes_total_max,
             sessions_max=sessions_max,
         )
+
+
+@dataclass(slots=True)
+class Usage:
+    """What one namespace holds in a shard. Expired keys count until they are removed."""
+
+    keys: int = 0
+    record_bytes: int = 0
+    """Of its records and their keys."""
+    expiring: int = 0
+    """Keys with a TTL."""
+
+
+@dataclass(slots=True)
+class Inventory:
+    """`M inventory`. Older releases refuse a state that has it."""
+
+    time_of_day_ms: int
+    """The latest that it can have been at `State.clock_ms`; 0: no entry has told it yet."""
+    usage: dict[int, Usage]
+    """By namespace."""
+
+    def store(self, records: Records) -> None:
+        parts = [_INVENTORY.pack(META_VERSION, self.time_of_day_ms)]
+        for namespace, used in sorted(self.usage.items()):
+            if used.keys:
+                parts.append(_USAGE.pack(namespace, used.keys, used.record_bytes, used.expiring))
+        records.put(INVENTORY_KEY, seal(INVENTORY_KEY, b"".join(parts)))
+
+    @staticmethod
+    def load(records: Records) -> "Inventory | None":
+        if records.get(INVENTORY_KEY) is None:
+            return None
+        body = _load(records, INVENTORY_KEY)
+        try:
+            usage = {row[0]: Usage(*row[1:]) for row in _USAGE.iter_unpack(body[_INVENTORY.size :])}
+            return Inventory(_INVENTORY.unpack_from(body)[1], usage)
+        except struct_error as error:
+            raise damaged(INVENTORY_KEY, body, f"is no inventory: {error}") from error
+
+
+def count_usage(records: Records) -> dict[int, Usage]:
+    """By reading all records: half a second for a million."""
+    usage: dict[int, Usage] = {}
+    prefix, used = TABLE_META, Usage()
+    for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+        if not record_key.startswith(prefix):
+            prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), Usage())
+        used.keys += 1
+        used.record_bytes += len(record_key) + len(record)
+        if len(record) > RECORD_BYTES_MIN and expiry_of(record):
+            used.expiring += 1
+    return usage
 
 
 def _load(records: Records, key: bytes) -> bytes:

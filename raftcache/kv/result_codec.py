@@ -34,7 +34,8 @@ _RESULT = Struct(">BBBQ")
 """Version (in nested results 0), tag, flags, revision."""
 _ENTRY = Struct(">BHIQQQ")
 """Flags, key bytes, value bytes, version, create revision, mod revision."""
-_ENTRY_RESERVED = Struct(">QQ")
+_ENTRY_LIFETIME = Struct(">QQQQ")
+"""Lease, expiry, sliding TTL, what is left."""
 _NUMBER = Struct(">q")
 _SESSION = Struct(">Q")
 _SCAN = Struct(">IQH")
@@ -53,7 +54,7 @@ _CURRENT = 0x08
 _ENTRY_FOLLOWS = 0x01
 _MORE = 0x01
 _DEFINITE = 0x01
-_RESERVED = 0x01
+_LIFETIME = 0x02
 
 _FLAGS = {
     _WRITE: _SUCCEEDED | _DELETED | _PREVIOUS | _CURRENT,
@@ -167,12 +168,12 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
 
 
 def _encode_entry(parts: list[bytes], entry: KeyEntry) -> None:
-    flags = _RESERVED if entry.lease or entry.expiry_ms else 0
+    flags = _LIFETIME if entry.lease or entry.expiry_ms else 0
     parts.append(
         _ENTRY.pack(flags, len(entry.key), len(entry.value), entry.version, entry.create_revision, entry.mod_revision)
     )
     if flags:
-        parts.append(_ENTRY_RESERVED.pack(entry.lease, entry.expiry_ms))
+        parts.append(_ENTRY_LIFETIME.pack(entry.lease, entry.expiry_ms, entry.sliding_ms, entry.ttl_ms))
     parts += (entry.key, entry.value)
 
 
@@ -243,11 +244,11 @@ def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
 def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
     flags, key_bytes, value_bytes, version, create_revision, mod_revision = _ENTRY.unpack_from(data, at)
     at += _ENTRY.size
-    lease = expiry_ms = 0
+    lease = expiry_ms = sliding_ms = ttl_ms = 0
     if flags:
-        lease, expiry_ms = _ENTRY_RESERVED.unpack_from(data, at)
-        at += _ENTRY_RESERVED.size
-        if flags != _RESERVED or not (lease or expiry_ms):
+        lease, expiry_ms, sliding_ms, ttl_ms = _ENTRY_LIFETIME.unpack_from(data, at)
+        at += _ENTRY_LIFETIME.size
+        if flags != _LIFETIME or not (lease or expiry_ms):
             raise MalformedBytes(f"entry before {at}: flags {flags:#x}, lease {lease}, expiry {expiry_ms}")
     value_at = at + key_bytes
     end = value_at + value_bytes
@@ -259,6 +260,8 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
         Revision(mod_revision),
         lease,
         expiry_ms,
+        sliding_ms,
+        ttl_ms,
     )
     return entry, end
 

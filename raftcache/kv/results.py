@@ -3,7 +3,7 @@
 A `revision` is the shard's after the command; in a transaction all results have the same one.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, assert_never
 
 from raftcache.ids import Revision
@@ -23,6 +23,15 @@ class KeyEntry:
     mod_revision: Revision
     lease: int = 0
     expiry_ms: int = 0
+    """In shard time; 0: never."""
+    sliding_ms: int = 0
+    """The TTL that a read restores; 0: it is fixed."""
+    ttl_ms: int = 0
+    """What was left until `expiry_ms` when the key was read. Not stored."""
+
+    def without_value(self) -> "KeyEntry":
+        """A copy."""
+        return replace(self, value=b"")
 
 
 @dataclass(slots=True)
@@ -60,7 +69,7 @@ class PutManyResult:
 
 @dataclass(slots=True)
 class IncrementResult:
-    """`value` is the number after the increment."""
+    """`value` is the number after an increment, or the length after an append."""
 
     revision: Revision
     value: int

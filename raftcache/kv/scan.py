@@ -1,21 +1,23 @@
 """One page of a scan over a shard's keys.
 
 Rules of this file: every record is verified, even if only keys or their number are asked for, and so is that no key is
-missing; a page has at least one entry if anything matches, so that paging always makes progress.
+missing; a page has at least one entry, or has passed over expired keys, so that paging always makes progress.
 """
 
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.layout import (
     DATA_PREFIX_BYTES,
-    DEFAULT_NAMESPACE,
-    HASH_BYTES,
-    RECORD_HEAD,
+    SYSTEM_NAMESPACE,
     data_prefix,
     decode_record,
 )
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.operations import KeyEntry, Scan, ScanResult
 from raftcache.kv.slots import slot_of
+
+EXPIRED_KEYS_MAX = 2048
+EXPIRED_BYTES_MAX = 8 << 20
+"""A page ends after so many expired keys, a few milliseconds: a million may wait for their removal."""
 
 
 def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
@@ -24,28 +26,32 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     Raises: `Corruption`, `UnsupportedVersion`.
     """
     prefix = data_prefix(operation.namespace)
-    skips_foreign = keys.has_foreign and operation.namespace == DEFAULT_NAMESPACE
+    skips_foreign = keys.has_foreign and operation.namespace != SYSTEM_NAMESPACE
     # The end of the namespace is the next one's prefix.
     end = data_prefix(operation.namespace + 1) if operation.hi is None else prefix + operation.hi
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
     entries: list[KeyEntry] = []
     met: list[bytes] = []
-    count = size = 0
+    count = size = expired = expired_bytes = 0
     begin = prefix + operation.lo
     for record_key, record in keys.records.scan(begin, end):
-        if skips_foreign and not keys.owned[slot_of(record_key[DATA_PREFIX_BYTES:])]:
-            met.append(record_key)
-            continue
-        if not operation.count_only:
-            size += len(record_key) - DATA_PREFIX_BYTES
-            if not operation.keys_only:
-                size += len(record) - RECORD_HEAD.size - HASH_BYTES
-        if count >= entries_max or (count and size > bytes_max):
+        key = record_key[DATA_PREFIX_BYTES:]
+        entry = None
+        if count < entries_max and (not skips_foreign or keys.owned[slot_of(key)]):
+            entry = keys.if_alive(decode_record(record_key, record))
+            if entry is None:
+                expired += 1
+                expired_bytes += len(record)
+            elif not operation.count_only:
+                size += len(key) if operation.keys_only else len(key) + len(entry.value)
+        tired = expired > EXPIRED_KEYS_MAX or (expired > 1 and expired_bytes > EXPIRED_BYTES_MAX)
+        if count >= entries_max or (count and size > bytes_max) or tired:
             keys.fingerprints.check_range(begin, record_key, met)
-            return ScanResult(keys.revision, entries, count, True, record_key[DATA_PREFIX_BYTES:])
-        entry = decode_record(record_key, record)
+            return ScanResult(keys.revision, entries, count, True, key)
         met.append(record_key)
+        if entry is None:
+            continue
         count += 1
         if operation.count_only:
             continue

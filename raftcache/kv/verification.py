@@ -19,7 +19,7 @@ from raftcache.kv.layout import (
     hash_of,
     unseal,
 )
-from raftcache.kv.meta import META_KEYS, Ownership, SessionLimits, State, StoredConfiguration
+from raftcache.kv.meta import META_KEYS, Inventory, Ownership, SessionLimits, State, StoredConfiguration, count_usage
 from raftcache.kv.records import Records
 from raftcache.kv.sessions import Sessions
 from raftcache.kv.slots import slot_of
@@ -106,6 +106,9 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
             f"the shard has {found.record_count} records and hash {found.state_hash:032x}; {state.record_count} and "
             f"{state.state_hash:032x} were stored"
         )
+    inventory = Inventory.load(records)
+    if inventory is not None and inventory.usage != (usage := count_usage(records)):
+        found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")
     sessions = Sessions.load(records, SessionLimits.load(records))

@@ -69,6 +69,8 @@ class Request:
     """Bytes that the reply to a write may hold."""
     give_up_ns: int = 0
     """Until when the node looks for a leader by itself."""
+    shard_time_ms: int = 0
+    """Of a read that was held: the shard time at its first attempt. Later attempts go by it, so that they come to an end."""
     replica: ReplicaId = NO_REPLICA
     """The replica of this node at which it waits, if it does."""
     begun: bool = False

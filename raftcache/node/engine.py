@@ -32,11 +32,13 @@ from raftcache.node.comparison import Comparison
 from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.node.directory_copy import DIRECTORY, DirectoryCopy
 from raftcache.node.disk_room import DiskRoom
+from raftcache.node.expiry import Expiry
 from raftcache.node.kinds import (
     KIND_COMPARE,
     KIND_DIFFERS,
     KIND_FORWARD,
     KIND_LEADER,
+    KIND_TIME,
     KIND_WILLING,
 )
 from raftcache.node.last_room import Taken
@@ -54,6 +56,7 @@ from raftcache.node.shared_document import SharedDocument
 from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
 from raftcache.node.surroundings import Surroundings
+from raftcache.node.timekeeping import Timekeeping
 from raftcache.raft.messages import (
     Append,
     Heartbeat,
@@ -95,6 +98,8 @@ class Engine:
         self.room = DiskRoom(surroundings, self.log)
         self.router = Router(surroundings, self.places, self.agenda, self.room, self.requests)
         self.own_proposals = OwnProposals(surroundings, self.places, self.agenda, self.requests)
+        self.timekeeping = Timekeeping(surroundings, self.places, self.agenda)
+        self.expiry = Expiry(surroundings, self.places, self.agenda, self.room, self.requests, self.own_proposals)
         self.leaderships = Leaderships(surroundings, self.places, self.agenda, self.log, self.room)
         self.lifecycle = Lifecycle(surroundings, self.places, self.agenda, self.log, self.requests)
         self.upkeep = StateUpkeep(surroundings, self.places, self.lifecycle)
@@ -116,6 +121,7 @@ class Engine:
             DIRECTORY.pushed: at_once(self.shared_directory.on_pushed),
             KIND_LEADER: at_once(self.places.on_asked),
             KIND_WILLING: at_once(self.leaderships.on_standing_asked),
+            KIND_TIME: at_once(self.timekeeping.on_asked),
             KIND_COMPARE: self.comparison.on_asked,
             KIND_DIFFERS: self.comparison.on_differs,
         }
@@ -198,8 +204,7 @@ class Engine:
                 break
             touched, agenda.now = agenda.now, {}
             now_ns = self._clock.monotonic_ns()
-            wall_ms = self._clock.wall_ms()
-            readies = [self._step_replica(replica, now_ns, wall_ms) for replica in touched.values()]
+            readies = [self._step_replica(replica, now_ns) for replica in touched.values()]
             self.log.persist()
             # Apply last: disks and followers work on the new entries meanwhile.
             share = max(0, read_bytes_left) // len(touched)
@@ -219,7 +224,7 @@ class Engine:
         if agenda.now:
             agenda.wake()
 
-    def _step_replica(self, replica: Replica, now_ns: int, wall_ms: int) -> Ready | None:
+    def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
         """Proposes, takes the next `Ready`, sends its messages, and hands its entries to the log."""
         ready: Ready | None = None
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
@@ -229,9 +234,11 @@ class Engine:
             leads = replica.leads
             if leads:
                 if not self.log.syncing:
-                    replica.propose(self.feature_level, now_ns, wall_ms)
+                    replica.propose(self.feature_level, now_ns)
                 elif replica.writes.queued:
                     self.agenda.after_sync[replica.replica_id] = replica
+                if not replica.knows_time:
+                    self.timekeeping.begin(replica)
                 replica.reads.ask(now_ns, by_lease=self.places.directory.settings.read_leases)
             if not leads or replica.unplaced:
                 self.router.take_back(replica)
@@ -243,6 +250,8 @@ class Engine:
                     self.snapshots.install(replica, ready)
                     if replica.shard == CATALOG_SHARD:
                         self.shared_directory.on_applied(replica)
+                if ready.entries and ready.entries[-1].term != replica.time.settled_term:
+                    replica.time.appended(ready.entries, replica.raft.term, now_ns)
                 self.log.add(replica, ready)
             if replica.raft.role is not replica.known_role:
                 replica.known_role = replica.raft.role
@@ -282,6 +291,9 @@ class Engine:
             if ready is not None:
                 replica.take(ready, now_ns)
             served = replica.serve_reads(now_ns, read_bytes_max)
+            self.expiry.release_reads(replica)
+            if replica.leads and not replica.knows_time:
+                self.timekeeping.begin(replica)
             if ready is not None and ready.committed:
                 self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - before)
                 self.upkeep.applied(replica, unstored_bytes)
@@ -395,6 +407,8 @@ class Engine:
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
         self.upkeep.tick()
+        self.timekeeping.tick()
+        self.expiry.tick()
         self.router.tick(now_ns)
         self.log.tick()
         if self._ticks % HOUSEKEEPING_TICKS == 0:

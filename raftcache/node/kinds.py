@@ -23,6 +23,8 @@ KIND_DIFFERS = 9
 """Your state differs from that of other replicas."""
 KIND_REQUIRE_LEVEL = 10
 """Promise that no release below this feature level starts on your data again. JSON; answered when that is durable."""
+KIND_TIME = 11
+"""What time is it, by your wall clock and in the shard of this replica? See `timekeeping`."""
 KIND_IDENTIFY = 16
 """Who are you? Answered by identity and addresses. JSON."""
 KIND_INIT = 17

@@ -21,8 +21,8 @@ from raftcache.node.places import Places
 from raftcache.node.requests import Requests
 from raftcache.node.surroundings import Surroundings
 
-IN_FLIGHT_MAX: Final = 64
-"""Of all leaders on this node. Each may name thousands of keys; whoever has more to do waits for results."""
+IN_FLIGHT_MAX: Final = 4096
+"""Of all leaders on this node: four for each of 1,024 shards. Whoever has more to do waits for results."""
 
 
 class OwnProposals:

@@ -8,6 +8,7 @@ Rules of this file:
   applied, and never earlier;
 - a stale read takes the state as it is, and says how old that may be. It never says that something is absent which the
   replica may just not have yet;
+- a read that needs a log entry is held until it is applied: the key is due, or its sliding TTL is to be renewed (`expiry`);
 - the bytes that are read in one turn are bounded, by what the caller allows and by the room in answers to other nodes.
 """
 
@@ -16,13 +17,15 @@ from typing import Final
 
 from raftcache.errors import NotLeader, Overloaded, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ShardId
+from raftcache.kv.lifetime import needs_renewal
 from raftcache.kv.machine import Machine
-from raftcache.kv.operations import Failure, GetResult, Result, ScanResult, result_bytes
+from raftcache.kv.operations import Failure, Get, GetResult, Result, ScanResult, result_bytes
 from raftcache.kv.result_codec import error_of
 from raftcache.node.api import Consistency, Request
 from raftcache.node.forwarding import not_read
 from raftcache.node.freshness import LEVEL_CONTEXT, Freshness
 from raftcache.node.requests import Requests
+from raftcache.node.shard_time import ShardTime
 from raftcache.node.surroundings import Surroundings
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import ReadState
@@ -42,6 +45,7 @@ class Reads:
         raft: Raft,
         shard: ShardId,
         freshness: Freshness,
+        time: ShardTime,
         remembered: Index,
     ) -> None:
         """`remembered`: the last index that is known to be committed before the start; the last of the log if none is."""
@@ -54,7 +58,10 @@ class Reads:
         self._raft = raft
         self._shard = shard
         self._freshness = freshness
+        self._time = time
         self._remembered = remembered
+        self.held: dict[tuple[int, bytes] | None, list[Request]] = {}
+        """Reads that need a log entry, by the namespace and key that it must renew; None: any entry, for its time."""
         self._queue: list[Request] = []
         """Reads for the next round."""
         self._rounds: dict[int, list[Request]] = {}
@@ -69,7 +76,7 @@ class Reads:
 
     def __bool__(self) -> bool:
         """Whether there are reads without an answer."""
-        return bool(self._queue or self._rounds or self._confirmed or self._readable)
+        return bool(self._queue or self._rounds or self._confirmed or self._readable or self.held)
 
     # --- To the read index --------------------------------------------------------------------------------------------
 
@@ -136,6 +143,10 @@ class Reads:
         while self._confirmed and self._confirmed[0][0] <= through:
             self._readable.extend(self._confirmed.popleft()[1])
 
+    def resume(self, reads: list[Request]) -> None:
+        """The entry is applied for which these reads were held."""
+        self._readable.extend(reads)
+
     def may_serve(self) -> bool:
         """Whether `serve` has something to do."""
         return bool(self._readable)
@@ -159,7 +170,9 @@ class Reads:
 
     def _read(self, request: Request, machine: Machine, now_ns: int) -> int:
         """Does one read; returns how many bytes it brought. Raises: `Corruption`, `StateLost`."""
-        result = machine.read(request.operation, request.slot)
+        operation = request.operation
+        now_ms = (request.shard_time_ms or self._time.now_ms(now_ns)) if machine.expiring else 0
+        result = machine.read(operation, request.slot, now_ms)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE
         age_ms = self._freshness.age_ms(now_ns) if stale else 0
@@ -168,11 +181,38 @@ class Reads:
             self._requests.refuse(request, refusal, self._shard)
         elif stale and self._may_lack(result):
             self._cannot_tell(request)
-        else:
+        elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
+            self._leave_to_leader(request, f"this replica may be {age_ms} ms behind")
+        elif not (machine.expiring and self._puts_off(request, result, machine, now_ms)):
             if request.room is not None:
                 request.room.bytes_left -= size
             self._requests.answer(request, result, self._shard, machine.applied_index, age_ms)
         return size
+
+    def _puts_off(self, request: Request, result: Result, machine: Machine, now_ms: int) -> bool:
+        """Holds the read, or sends it on, if it needs a log entry; whether it does."""
+        operation, renewal = request.operation, None
+        if (
+            type(operation) is Get
+            and type(result) is GetResult
+            and result.entry is not None
+            and needs_renewal(result.entry)
+        ):
+            renewal = operation.namespace, operation.key
+        if request.consistency is Consistency.STALE:
+            if renewal is not None:
+                self._leave_to_leader(request, "the key's sliding TTL is to be renewed")
+            return renewal is not None
+        if self._time.settled_term == self._raft.term:
+            if renewal is None and not machine.hid_early:
+                return False
+            request.shard_time_ms = now_ms
+        self.held.setdefault(renewal, []).append(request)
+        return True
+
+    def _leave_to_leader(self, request: Request, why: str) -> None:
+        """The router asks the leader instead."""
+        self._requests.refuse(request, Unavailable(f"shard {self._shard}: {why}; ask its leader"), self._shard)
 
     def _may_lack(self, result: Result) -> bool:
         """Whether a stale read may miss acknowledged writes, because this replica has heard from no leader since its start.
@@ -208,7 +248,12 @@ class Reads:
 
     def drop_answered(self) -> None:
         """Forgets answered requests."""
-        for reads in (self._queue, *self._rounds.values(), *(reads for _, reads in self._confirmed)):
+        for reads in (
+            self._queue,
+            *self._rounds.values(),
+            *self.held.values(),
+            *(reads for _, reads in self._confirmed),
+        ):
             reads[:] = [request for request in reads if not request.answered]
 
     def clear(self) -> None:
@@ -217,3 +262,4 @@ class Reads:
         self._rounds.clear()
         self._confirmed.clear()
         self._readable.clear()
+        self.held.clear()

@@ -20,6 +20,7 @@ from raftcache.node.api import Request
 from raftcache.node.freshness import Freshness
 from raftcache.node.reads import Reads
 from raftcache.node.requests import Requests
+from raftcache.node.shard_time import ShardTime
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.tracing import EntryTraces
 from raftcache.node.writes import Writes
@@ -80,19 +81,26 @@ class Replica:
         """Whom to show the state when exactly this much is applied."""
         tracer = surroundings.tracer
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
-        self.writes = Writes(surroundings, requests, raft, self.shard, self.traces)
+        self.time = ShardTime(0 if machine is None else machine.clock_ms, surroundings.clock.monotonic_ns())
+        self.writes = Writes(surroundings, requests, raft, self.shard, self.time, self.traces)
         remembered = log.committed or log.last_index()
-        self.reads = Reads(surroundings, requests, raft, self.shard, self.freshness, remembered)
+        self.reads = Reads(surroundings, requests, raft, self.shard, self.freshness, self.time, remembered)
         self._requests = requests
 
     def count_on(self, earlier: "Replica") -> None:
         """Takes the place of an object that was given up: counters never go back while the process lives."""
         self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
+        self.time.witnessed = earlier.time.witnessed
 
     @property
     def leads(self) -> bool:
         return self.raft.role is Role.LEADER and not self.stopped
+
+    @property
+    def knows_time(self) -> bool:
+        """Whether it leads, and has settled the shard's time with the voters."""
+        return self.leads and self.time.settled_term == self.raft.term
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
@@ -111,10 +119,10 @@ class Replica:
             request.replica = self.replica_id
             self.reads.offer_stale(request)
 
-    def propose(self, feature_level: int, now_ns: int, wall_ms: int) -> None:
+    def propose(self, feature_level: int, now_ns: int) -> None:
         """Proposes the queued writes."""
         assert self.machine is not None, f"replica {self.replica_id} leads without a state"
-        self.writes.propose(self.machine, feature_level, now_ns, wall_ms)
+        self.writes.propose(self.machine, feature_level, now_ns)
 
     def serve_reads(self, now_ns: int, bytes_max: int) -> int:
         """Does reads until they have brought `bytes_max`; returns how many bytes they brought. Raises: `Corruption`, `StateLost`."""
@@ -161,7 +169,7 @@ class Replica:
         """Applies what is committed, and notes what may be read. Raises: `Corruption`, `StateLost` (the state is gone)."""
         if ready.committed:
             self.writes.committed(ready.committed[-1].index, now_ns)
-            self._apply(ready.committed)
+            self._apply(ready.committed, now_ns)
         if ready.reads_dropped:
             self.reads.dropped(ready.reads_dropped)
         if ready.read_states:
@@ -170,7 +178,7 @@ class Replica:
             self.reads.applied(self.raft.applied)
             self._note_level()
 
-    def _apply(self, entries: list[Entry]) -> None:
+    def _apply(self, entries: list[Entry], now_ns: int) -> None:
         machine = self.machine
         assert machine is not None, f"replica {self.replica_id} was handed entries before it had a state"
         for entry in entries:
@@ -191,6 +199,7 @@ class Replica:
             if span is not None and self.traces is not None:
                 span.end()
                 self.traces.answered(entry.index)
+        self.time.applied(machine.clock_ms, now_ns)
         self.log.committed = entries[-1].index
         self.raft.applied_to(entries[-1].index)
 

@@ -101,7 +101,7 @@ class Requests:
             and not (request.answered or request.here_only or request.ordered or self.closed)
             and request.give_up_ns > self._clock.monotonic_ns()
         ):
-            request.replica, request.begun = NO_REPLICA, False
+            request.replica, request.begun, request.shard_time_ms = NO_REPLICA, False, 0
             request.consistency = Consistency.LINEARIZABLE
             self.returned.append((shard, request))
             self._wake()

@@ -109,7 +109,7 @@ class Router:
             registry.take(request, sink)
             if len(registry) > requests_max or registry.bytes > bytes_max or registry.closed:
                 registry.answer(request, self._refusal())
-            elif behind and operation.feature_level() > feature_level and not request.here_only:
+            elif behind and operation.feature_level() > feature_level and request.room is None:
                 # The node that forwards has asked this already, and may have heard of a new level first.
                 registry.answer(request, _too_new(operation, feature_level))
             else:

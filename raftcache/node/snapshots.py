@@ -63,6 +63,7 @@ class Snapshots:
         assert replica.machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {replica.machine.applied_index}"
         )
+        replica.time.begin(replica.machine.clock_ms, self._surroundings.clock.monotonic_ns())
         replica.log.set_snapshot(snapshot)
         replica.checkpoint_log_bytes = 0
         self._observer.event("snapshot_installed", shard=replica.shard, index=snapshot.index)

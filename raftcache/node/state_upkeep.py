@@ -24,6 +24,8 @@ CHECK_SPACE_EVERY_TICKS = 10
 """Each state that was stored is checked as well."""
 FINGERPRINTS_PER_TICK = 2
 """Steps of `Machine.extend_fingerprints`, of about a millisecond each: a million keys take 13 s after their state is loaded."""
+EXPIRIES_PER_TICK = 4
+"""The same of `ExpiryIndex.extend`: a million keys take 50 s."""
 STATE_FULL_PERCENT = 90
 STATE_ROOM_PERCENT = 85
 """Of `storage.map_bytes`: writes stop at 90 % and resume at 85 % (hysteresis). The rest is for accepted writes (`config.rules`
@@ -57,7 +59,7 @@ class StateUpkeep:
     def tick(self) -> None:
         """Does what is due, for a few milliseconds at most: there may be many shards."""
         self._ticks += 1
-        fingerprints_left = FINGERPRINTS_PER_TICK
+        fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         unstored_bytes = 0
         for replica in list(self._replicas.values()):
             machine = replica.machine
@@ -70,6 +72,9 @@ class StateUpkeep:
                 if fingerprints_left and not machine.checks_all_misses:
                     fingerprints_left -= 1
                     machine.extend_fingerprints()
+                while expiries_left and not machine.expiries.complete:
+                    expiries_left -= 1
+                    machine.expiries.extend()
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         self._unstored_bytes = unstored_bytes

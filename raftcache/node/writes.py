@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
-from raftcache.feature_level import NUMBERED_PUTS
+from raftcache.feature_level import CACHE, NUMBERED_PUTS
 from raftcache.ids import Index, ShardId, Term
 from raftcache.kv.codec import PutRun, encode_batch, run_of
 from raftcache.kv.machine import Machine
@@ -33,11 +33,11 @@ from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import Request
 from raftcache.node.requests import Requests
 from raftcache.node.results import deal_out
-from raftcache.node.settings import MS
+from raftcache.node.shard_time import ShardTime
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.tracing import EntryTraces
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import Entry
+from raftcache.raft.messages import Entry, Role
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """Maximum reply bytes of one log entry: they exist all at once when it is applied. Peak memory is this times the entries in flight, per
@@ -49,7 +49,13 @@ class Writes:
     """See the module. One per replica."""
 
     def __init__(
-        self, surroundings: Surroundings, requests: Requests, raft: Raft, shard: ShardId, traces: EntryTraces | None
+        self,
+        surroundings: Surroundings,
+        requests: Requests,
+        raft: Raft,
+        shard: ShardId,
+        time: ShardTime,
+        traces: EntryTraces | None,
     ) -> None:
         self.unplaced = False
         """The Raft core refused a proposal because it does not lead or hands over. The queue belongs to the next leader."""
@@ -66,7 +72,9 @@ class Writes:
         """Batches in flight, by the index and term of their entry."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """Index, term and start of one entry in flight. Only one at a time is timed, so that the others cost nothing."""
-        self._time_base: tuple[Term, int, int] = (Term(0), 0, 0)
+        self._time = time
+        self.needs_time = False
+        """The cluster has the feature level `CACHE`: from now on a leader proposes only after it has settled the time."""
 
     def __len__(self) -> int:
         """Writes that have no answer yet, proposed or not."""
@@ -86,18 +94,25 @@ class Writes:
     def may_propose(self) -> bool:
         """Whether there are writes to propose, and fewer batches than allowed in flight. Batches of older terms do not count."""
         current, limit = self._raft.term, self._settings.batches_in_flight_max
+        if self.needs_time and self._time.settled_term != current and self._raft.role is Role.LEADER:
+            return False
         return bool(self._queue) and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
 
-    def propose(self, machine: Machine, feature_level: int, now_ns: int, wall_ms: int) -> None:
+    def propose(self, machine: Machine, feature_level: int, now_ns: int) -> None:
         """Proposes the queue, with as many commands in each log entry as fit."""
+        if not self.needs_time:
+            # The log, or a node that forwards, may know of the level before this node's directory does.
+            known = max([feature_level, *[request.operation.feature_level() for request in self._queue]])
+            self.needs_time = known >= CACHE or machine.time_of_day_ms > 0
         while self.may_propose():
             batch, commands = self._next_batch(machine, feature_level)
             if not batch:
                 return
             try:
-                data = encode_batch(commands, proposed_ms=self._shard_time(machine, now_ns, wall_ms))
+                time_of_day = self._time.time_of_day(now_ns) if self.needs_time else None
+                data = encode_batch(commands, proposed_ms=self._time.now_ms(now_ns), time_of_day=time_of_day)
                 term, index = self._raft.propose(data)
             except Overloaded as refusal:
                 self._refuse(batch, refusal)
@@ -143,15 +158,15 @@ class Writes:
                     commands.append(run_of(operation, request.stamp, by_column=feature_level >= NUMBERED_PUTS))
                 else:
                     commands.append(Command(operation, request.slot, request.stamp))
-            elif puts is not None:
+            elif puts is not None and puts.ttl_ms == operation.ttl_ms:
                 puts.keys.append(operation.key)
                 puts.values.append(operation.value)
-            elif lone is not None:
+            elif lone is not None and lone.ttl_ms == operation.ttl_ms:
                 # Puts next to each other are one command: everybody who applies it is spared the others.
-                puts = PutMany([lone.key, operation.key], [lone.value, operation.value])
+                puts = PutMany([lone.key, operation.key], [lone.value, operation.value], lone.ttl_ms)
                 commands[-1] = Command(puts, SHARD_WIDE)
             else:
-                lone = operation
+                lone, puts = operation, None
                 commands.append(Command(operation, request.slot))
             batch.append(request)
             size += request.cost
@@ -182,17 +197,6 @@ class Writes:
         for request in batch:
             request.begun = False
         self._queue.extendleft(reversed(batch))
-
-    def _shard_time(self, machine: Machine, now_ns: int, wall_ms: int) -> int:
-        """Shard time in ms. A leader continues from the state machine's time by its monotonic clock.
-
-        So shard time does not jump when a wall clock is set during a term. The first leader of a shard starts at its wall clock.
-        """
-        term, base_ms, base_ns = self._time_base
-        if term != self._raft.term:
-            base_ms, base_ns = (machine.clock_ms or max(0, wall_ms)), now_ns
-            self._time_base = (self._raft.term, base_ms, base_ns)
-        return base_ms + (now_ns - base_ns) // MS
 
     # --- From the log to the answers ----------------------------------------------------------------------------------
 

@@ -77,6 +77,7 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
         "(`certain` is false) each recounts its own.",
     ),
     "leader_changed": (Level.INFO, "A shard has a new leader, or none."),
+    "shard_time_resumed": (Level.INFO, "All voters of a shard were down: its time has advanced by their wall clocks."),
     "membership_changed": (Level.INFO, "A configuration of a group was committed."),
     "stranger_refused": (Level.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (Level.ERROR, "A bug: a request failed with INTERNAL. Please report it."),

@@ -2,6 +2,7 @@
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId, Slot, Term
+from raftcache.kv.changes import Change
 from raftcache.kv.codec import PutRun, decode_batch, encode_batch
 from raftcache.kv.limits import CEILINGS, KvLimits
 from raftcache.kv.machine import Machine
@@ -118,6 +119,12 @@ class Shard:
         found = verify(self.records)
         assert found.problems == []
         assert (self.machine.record_count, self.machine.state_hash) == (found.record_count, found.state_hash)
+
+
+def summary(change: Change) -> tuple[bytes, int, int, bytes | None]:
+    """Key, revision replaced, revision and value."""
+    before, after = change.before(), change.after()
+    return change.key, before.mod_revision if before else 0, change.revision, after.value if after else None
 
 
 def commands_in(data: bytes) -> list[Command]:

@@ -4,6 +4,7 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Revision, Slot
 from raftcache.kv.operations import (
+    Append,
     CloseSession,
     Command,
     CompareAndSwap,
@@ -11,6 +12,7 @@ from raftcache.kv.operations import (
     Condition,
     ConditionKind,
     Delete,
+    Expire,
     Failure,
     Get,
     GetResult,
@@ -22,14 +24,18 @@ from raftcache.kv.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Renew,
     Result,
     Scan,
     ScanResult,
     SessionResult,
     SessionStamp,
     SetOwnership,
+    TimeToLive,
+    Touch,
     Transaction,
     TransactionResult,
+    TtlKind,
     WriteResult,
 )
 
@@ -45,21 +51,26 @@ SLOTS = st.integers(-1, 16383).map(Slot)
 CONDITIONS = st.builds(Condition, KEYS, st.sampled_from(ConditionKind), st.sampled_from(Comparison), U64, VALUES)
 OWN_CONDITIONS = st.lists(CONDITIONS, max_size=3).map(tuple)
 
-GETS = st.builds(Get, KEYS, NAMESPACES)
-PUTS = st.builds(Put, KEYS, VALUES, OWN_CONDITIONS, st.booleans(), RESERVED, RESERVED, NAMESPACES)
+TTL_KINDS = st.just(TtlKind.FIXED) | st.sampled_from(TtlKind)
+
+GETS = st.builds(Get, KEYS, NAMESPACES, RESERVED) | st.builds(TimeToLive, KEYS, NAMESPACES)
+PUTS = st.builds(Put, KEYS, VALUES, OWN_CONDITIONS, st.booleans(), RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
 MANY_PUTS = st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=5).map(
     lambda puts: PutMany([key for key, _ in puts], [value for _, value in puts])
 )
 DELETES = st.builds(Delete, KEYS, OWN_CONDITIONS, st.booleans(), NAMESPACES)
-SWAPS = st.builds(CompareAndSwap, KEYS, st.none() | VALUES, VALUES, RESERVED, RESERVED, NAMESPACES)
-INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES)
+SWAPS = st.builds(CompareAndSwap, KEYS, st.none() | VALUES, VALUES, RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
+INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES, RESERVED, TTL_KINDS, st.just(-(2**63)) | I64)
+APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.integers(0, 2**24))
+TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
+UPKEEP = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
-BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS, max_size=4).map(tuple)
+BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)
 TRANSACTIONS = st.builds(Transaction, OWN_CONDITIONS, BRANCHES, BRANCHES, NAMESPACES)
 RANGES = st.lists(st.tuples(st.integers(0, 65535), st.integers(0, 65535)), max_size=4).map(tuple)
 SYSTEM = st.builds(OpenSession) | st.builds(CloseSession, U64) | st.builds(SetOwnership, RANGES, U64)
 
-WRITES = PUTS | MANY_PUTS | DELETES | SWAPS | INCREMENTS | TRANSACTIONS | SYSTEM
+WRITES = PUTS | MANY_PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES | TRANSACTIONS | SYSTEM | UPKEEP
 OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS
 STAMPS = st.builds(SessionStamp, U64, U64, U64)
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)

@@ -18,7 +18,7 @@ from raftcache.kv.operations import (
     SessionStamp,
     Transaction,
 )
-from tests.kv.shard import Shard
+from tests.kv.shard import Shard, summary
 
 
 class Followed(Shard):
@@ -36,7 +36,7 @@ class Followed(Shard):
     @property
     def last(self) -> list[tuple[bytes, int, int, bytes | None]]:
         """Key, revision replaced, revision and value of each change of the last list."""
-        return [(change.key, change.replaced, change.revision, change.value) for change in self.told[-1][1]]
+        return [summary(change) for change in self.told[-1][1]]
 
 
 def test_every_write_of_an_entry_is_told_in_one_list() -> None:

@@ -195,16 +195,19 @@ def test_every_cut_of_a_batch_is_refused() -> None:
 
 def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
-    batch = bytes([2]) + encode_batch([], proposed_ms=0)[1:]
+    batch = bytes([3]) + encode_batch([], proposed_ms=0)[1:]
     operation = bytes([3]) + encode_operation(Put(b"k", b""))[1:]
     result = bytes([4]) + encode_result(Failure("X", ""))[1:]
     for decode, data, found in (
-        (decode_batch, batch, 2),
+        (decode_batch, batch, 3),
         (decode_operation, operation, 3),
         (decode_result, result, 4),
         (decode_outcome, result, 4),
     ):
-        with pytest.raises(UnsupportedVersion, match=f"version {found}, and this release knows versions up to 1"):
+        with pytest.raises(
+            UnsupportedVersion,
+            match=f"version {found}, and this release knows versions up to {2 if decode is decode_batch else 1}",
+        ):
             decode(data)
 
 

@@ -273,7 +273,7 @@ def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypat
         (Put(b"", b"v"), "INVALID_REQUEST"),
         (Put(b"k" * 507, b"v"), "KEY_TOO_LONG"),
         (Put(b"k", b"v" * (kv_limits.VALUE_BYTES_CEILING + 1)), "VALUE_TOO_LARGE"),
-        (Put(b"k", b"v", ttl_ms=1), "INVALID_REQUEST"),
+        (Put(b"k", b"v", ttl_ms=2**64 - 1), "INVALID_REQUEST"),
         (Put(b"k", b"v", lease=1), "INVALID_REQUEST"),
         (Put(b"k", b"v", namespace=2), "INVALID_REQUEST"),
         (Delete(b""), "INVALID_REQUEST"),

@@ -30,6 +30,7 @@ def alter(machine: Machine) -> None:
     assert record is not None
     wrong = seal(record_key, record[: RECORD_HEAD.size] + b"wrong")
     keys.records.put(record_key, wrong)
+    keys.usage[0].record_bytes += len(wrong) - len(record)
     keys.hashes.change(slot_of(KEY), count=0, hash_delta=hash_of(wrong) - hash_of(record))
 
 

@@ -242,11 +242,11 @@ def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.Monk
         nodes.put(leader, b"a")
         read, damaged = Machine.read, [True]
 
-        def maybe_damaged(self: Machine, operation: Get | Scan, slot: Slot) -> object:
+        def maybe_damaged(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
             if damaged and isinstance(operation, Get) and operation.key == b"b":
                 damaged.clear()
                 raise Corruption("a record is damaged")
-            return read(self, operation, slot)
+            return read(self, operation, slot, now_ms)
 
         monkeypatch.setattr(Machine, "read", maybe_damaged)
         asked = [nodes.get(leader, key, run=False) for key in (b"a", b"b", b"c", b"d")]
@@ -263,11 +263,11 @@ def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: 
         machine = follower.replica().machine
         read, touched = Machine.read, []
 
-        def damaged(self: Machine, operation: Get | Scan, slot: Slot) -> object:
+        def damaged(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
             if self is machine:
                 touched.append(operation)
                 raise Corruption("a record is damaged")
-            return read(self, operation, slot)
+            return read(self, operation, slot, now_ms)
 
         monkeypatch.setattr(Machine, "read", damaged)
         sink = _Many()
@@ -540,7 +540,7 @@ def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
         replica, target = leader.replica(), others(nodes, leader)[0].replica()
         replica.raft.transfer_leadership(target.replica_id)
         asked = [nodes.ask(leader, OpenSession(), shard=SHARD, run=False) for _ in range(2)]
-        replica.propose(NEWEST, leader.clock.monotonic_ns(), 0)
+        replica.propose(NEWEST, leader.clock.monotonic_ns())
         assert [each.request for each in asked] == replica.release_unproposed()
         nodes.until(lambda: all(each.replies for each in asked), "the answers of the next leader")
 
@@ -797,9 +797,9 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     """The turn goes on, and everybody is answered."""
     read = Machine.read
 
-    def with_a_bug(self: Machine, operation: Get | Scan, slot: Slot) -> object:
+    def with_a_bug(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
         assert operation != Get(b"bad"), "a bug"
-        return read(self, operation, slot)
+        return read(self, operation, slot, now_ms)
 
     monkeypatch.setattr(Machine, "read", with_a_bug)
     nodes = Nodes(1)
@@ -835,9 +835,9 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
     """It would stop one leader after the other. Writes that were only queued are taken up by the next leader."""
     encode = writes.encode_batch
 
-    def with_a_bug(commands: list[Command], *, proposed_ms: int) -> bytes:
+    def with_a_bug(commands: list[Command], *, proposed_ms: int, time_of_day: tuple[int, int]) -> bytes:
         assert all(command.operation != Delete(b"bad") for command in commands), "a bug"
-        return encode(commands, proposed_ms=proposed_ms)
+        return encode(commands, proposed_ms=proposed_ms, time_of_day=time_of_day)
 
     monkeypatch.setattr(writes, "encode_batch", with_a_bug)
     nodes = Nodes(3, entry_commands_max=1)
@@ -857,9 +857,9 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
     """What does not fit into the answer is not read before it is asked for again."""
     read, done = Machine.read, [0]
 
-    def counted(self: Machine, operation: Get | Scan, slot: Slot) -> object:
+    def counted(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
         done[0] += 1
-        return read(self, operation, slot)
+        return read(self, operation, slot, now_ms)
 
     monkeypatch.setattr(Machine, "read", counted)
     nodes = Nodes(3)

@@ -29,10 +29,11 @@ class Picture:
         for change in changes:
             key = data_prefix(change.namespace) + change.key
             replaced, _ = self._keys.pop(key, (0, b""))
-            if change.replaced != replaced:
+            before, after = change.before(), change.after()
+            if (before.mod_revision if before else 0) != replaced:
                 self._problem = f"{change} of {index} replaces revision {replaced}"
-            if change.value is not None:
-                self._keys[key] = change.revision, change.value
+            if after is not None:
+                self._keys[key] = after.mod_revision, after.value
 
     def problem(self) -> str:
         """How it differs from the records; empty if it does not."""

@@ -21,6 +21,7 @@ from typing import Any
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
 from raftcache.kv import sessions
 from raftcache.kv.key_table import KeyTable
+from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
 from raftcache.kv.sessions import Session, Sessions
@@ -416,13 +417,14 @@ def writes_untold(patch: Patches) -> None:
         values: Sequence[bytes | None],
         namespace: int = 0,
         *,
+        lifetimes: list[Lifetime],
         together: bool = False,
         slots: Sequence[Slot] | None = None,
     ) -> list[int]:
         changes = self.changes
         if together:
             self.changes = None
-        refused = original(self, keys, values, namespace, together=together, slots=slots)
+        refused = original(self, keys, values, namespace, lifetimes=lifetimes, together=together, slots=slots)
         self.changes = changes
         return refused
 

@@ -6,6 +6,8 @@ conditions.py     comparisons, which writes and transactions may depend on
 """
 
 from raftcache.kv.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
+from raftcache.kv.lifetime import TtlKind
+from raftcache.kv.operations.append import Append
 from raftcache.kv.operations.compare_and_swap import CompareAndSwap
 from raftcache.kv.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.kv.operations.delete import Delete
@@ -15,7 +17,9 @@ from raftcache.kv.operations.operation import Access, Command, KeyOperation, Ope
 from raftcache.kv.operations.put import Put, PutMany
 from raftcache.kv.operations.scan import Scan
 from raftcache.kv.operations.system import CloseSession, OpenSession, SetOwnership
+from raftcache.kv.operations.touch import TimeToLive, Touch
 from raftcache.kv.operations.transaction import Transaction
+from raftcache.kv.operations.upkeep import Expire, KeyUpkeep, Renew
 from raftcache.kv.results import (
     Failure,
     GetResult,
@@ -36,6 +40,7 @@ __all__ = [
     "DEFAULT_NAMESPACE",
     "SYSTEM_NAMESPACE",
     "Access",
+    "Append",
     "CloseSession",
     "Command",
     "CompareAndSwap",
@@ -43,6 +48,7 @@ __all__ = [
     "Condition",
     "ConditionKind",
     "Delete",
+    "Expire",
     "Failure",
     "Get",
     "GetResult",
@@ -50,19 +56,24 @@ __all__ = [
     "IncrementResult",
     "KeyEntry",
     "KeyOperation",
+    "KeyUpkeep",
     "OpenSession",
     "Operation",
     "Put",
     "PutMany",
     "PutManyResult",
+    "Renew",
     "Result",
     "Scan",
     "ScanResult",
     "SessionResult",
     "SessionStamp",
     "SetOwnership",
+    "TimeToLive",
+    "Touch",
     "Transaction",
     "TransactionResult",
+    "TtlKind",
     "WriteResult",
     "result_bytes",
     "value_bytes",
@@ -80,7 +91,12 @@ list_operations(
         7: CloseSession,
         8: SetOwnership,
         9: PutMany,
+        10: Touch,
+        11: Append,
+        12: Expire,
+        13: Renew,
         16: Get,
         17: Scan,
+        18: TimeToLive,
     }
 )

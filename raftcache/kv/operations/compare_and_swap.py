@@ -5,10 +5,12 @@ from struct import Struct
 
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
-from raftcache.kv.fields import EXPIRY, EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
+from raftcache.kv.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE
-from raftcache.kv.limits import KvLimits, check_reserved, check_value
-from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES, KeyOperation
+from raftcache.kv.lifetime import TtlKind
+from raftcache.kv.limits import KvLimits, check_lease, check_value
+from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.kv.operations.timed_write import TimedWrite
 from raftcache.kv.results import WriteResult
 
 _LENGTH = Struct(">I")
@@ -17,7 +19,7 @@ _EXPECTED = 0x01
 
 
 @dataclass(slots=True)
-class CompareAndSwap(KeyOperation):
+class CompareAndSwap(TimedWrite):
     """Write `value` if the key's value is `expected` (`None` = the key is absent). Result: `WriteResult`."""
 
     key: bytes
@@ -26,12 +28,13 @@ class CompareAndSwap(KeyOperation):
     ttl_ms: int = 0
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
+    ttl_kind: TtlKind = TtlKind.FIXED
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_value(self.expected or b"", limits)
-        check_reserved(self.ttl_ms, self.lease)
+        check_lease(self.lease)
         return slot
 
     def request_bytes(self) -> int:
@@ -41,7 +44,7 @@ class CompareAndSwap(KeyOperation):
         entry = state.get(self.key)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
-        state.put(self.key, self.value)
+        state.put(self.key, self.value, state.lifetime(self.ttl_ms, self.ttl_kind, entry))
         return WriteResult(state.revision)
 
     def encode(self, writer: FieldWriter) -> None:
@@ -53,15 +56,16 @@ class CompareAndSwap(KeyOperation):
             body=() if expected is None else (_LENGTH.pack(len(expected)), expected),
             namespace=self.namespace,
             ttl_ms=self.ttl_ms,
+            ttl_kind=self.ttl_kind,
             lease=self.lease,
         )
 
     @staticmethod
     def decode(reader: FieldReader) -> "CompareAndSwap":
-        reader.allow(STAMPED | EXTENDED | EXPIRY | KEY | VALUE | _EXPECTED)
+        reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
         expected = None
         if reader.found & _EXPECTED:
             (size,) = reader.unpack(_LENGTH)
             expected = reader.take(size)
         key, value = reader.key_and_value()
-        return CompareAndSwap(key, expected, value, reader.ttl_ms, reader.lease, reader.namespace)
+        return CompareAndSwap(key, expected, value, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())

@@ -115,6 +115,9 @@ class ConditionalWrite(KeyOperation):
     conditions: Conditions
     return_previous: bool
 
+    def has_conditions(self) -> bool:
+        return bool(self.conditions)
+
     def reads(self) -> bool:
         # A condition that does not hold returns the entry, too.
         return self.return_previous or bool(self.conditions)

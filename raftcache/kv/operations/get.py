@@ -2,9 +2,11 @@
 
 from dataclasses import dataclass
 
+from raftcache.feature_level import BASE, CACHE
 from raftcache.kv.evaluation import Evaluation
-from raftcache.kv.fields import EXTENDED, KEY, FieldReader
+from raftcache.kv.fields import EXTENDED, KEY, TTL_MS, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE
+from raftcache.kv.lifetime import TtlKind, needs_renewal
 from raftcache.kv.operations.operation import KeyOperation
 from raftcache.kv.results import GetResult
 
@@ -15,6 +17,11 @@ class Get(KeyOperation):
 
     key: bytes
     namespace: int = DEFAULT_NAMESPACE
+    max_age_ms: int = 0
+    """Of a stale read: a replica whose state may be older leaves the read to the leader; 0: any age."""
+
+    def feature_level(self) -> int:
+        return CACHE if self.max_age_ms else BASE
 
     @staticmethod
     def writes() -> bool:
@@ -25,10 +32,18 @@ class Get(KeyOperation):
         return False
 
     def evaluate(self, state: Evaluation) -> GetResult:
-        return GetResult(state.revision, state.get(self.key))
+        entry = state.get(self.key)
+        if entry is not None and needs_renewal(entry):
+            state.retime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
+            entry = state.get(self.key)
+        return GetResult(state.revision, entry)
+
+    def encode(self, writer: FieldWriter) -> None:
+        # The age takes the place of a write's TTL.
+        writer.write(self.key, namespace=self.namespace, ttl_ms=self.max_age_ms)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Get":
-        reader.allow(EXTENDED | KEY)
+        reader.allow(EXTENDED | TTL_MS | KEY)
         key, _ = reader.key_and_value()
-        return Get(key, reader.namespace)
+        return Get(key, reader.namespace, reader.ttl_ms)

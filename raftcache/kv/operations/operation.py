@@ -3,7 +3,7 @@
 Rules of this file:
 - an operation is plain data, a dataclass; `None` means absent, `b""` is a legal value, an empty key is illegal;
 - ranges are half-open `[lo, hi)`; `hi=None` means to the end;
-- times are milliseconds; 0 = none. `ttl_ms`, `lease` and `namespace` are reserved: formats carry them, `check` refuses them.
+- times are milliseconds; 0 = none. `lease` and `namespace` are reserved: formats carry them, `check` refuses them.
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from raftcache.feature_level import BASE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import FieldReader, FieldWriter
-from raftcache.kv.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.kv.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
 from raftcache.kv.limits import KvLimits, check_key, check_namespace
 from raftcache.kv.results import GetResult, IncrementResult, WriteResult
 from raftcache.kv.sessions import SessionStamp
@@ -111,6 +111,10 @@ class KeyOperation(Operation):
         """
         raise NotImplementedError
 
+    def has_conditions(self) -> bool:
+        """Whether it has conditions of its own, which an operation in a transaction must not."""
+        return False
+
     def reads(self) -> bool:
         """Whether its result depends on what was stored."""
         return True
@@ -124,7 +128,7 @@ class KeyOperation(Operation):
         if self.namespace == DEFAULT_NAMESPACE:
             return slot_of(self.key)
         check_namespace(self.namespace, internal=internal)
-        return SHARD_WIDE
+        return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_of(self.key)
 
     def accesses(self) -> Sequence[Access]:
         return (Access(self.key, self.key + b"\0", self.reads(), self.writes()),)

@@ -6,17 +6,19 @@ from struct import Struct, pack, unpack_from
 from typing import Final
 
 from raftcache.errors import InvalidRequest
+from raftcache.feature_level import BASE, CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
-from raftcache.kv.fields import CONDITIONED, EXPIRY, EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
+from raftcache.kv.fields import CONDITIONED, EXTENDED, KEY, LEASE, STAMPED, TTL, TTL_MS, VALUE, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.kv.lifetime import TTL_MS_MAX, TtlKind, check_ttl
 from raftcache.kv.limits import (
     KEY_BYTES_CEILING,
     VALUE_BYTES_CEILING,
     KvLimits,
     all_fit,
     check_key,
-    check_reserved,
+    check_lease,
     check_value,
 )
 from raftcache.kv.operations.conditions import (
@@ -55,24 +57,27 @@ class Put(ConditionalWrite):
     ttl_ms: int = 0
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
+    ttl_kind: TtlKind = TtlKind.FIXED
+
+    def feature_level(self) -> int:
+        return CACHE if self.ttl_ms or self.ttl_kind else BASE
 
     def is_plain(self) -> bool:
-        """Whether it is nothing but a key and a value within the ceilings, as `PutMany` has them: nothing can refuse it."""
-        if self.conditions or self.return_previous or self.ttl_ms or self.lease or self.namespace:
+        """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: nothing can refuse it."""
+        if self.conditions or self.return_previous or self.lease or self.namespace:
+            return False
+        if self.ttl_kind is not TtlKind.FIXED or not 0 <= self.ttl_ms <= TTL_MS_MAX:
             return False
         return 0 < len(self.key) <= KEY_BYTES_CEILING and len(self.value) <= VALUE_BYTES_CEILING
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         # The plain put first: it is most of what a gateway sees.
-        if (
-            0 < len(self.key) <= limits.key_bytes_max
-            and len(self.value) <= limits.value_bytes_max
-            and not (self.conditions or self.ttl_ms or self.lease or self.namespace)
-        ):
+        if len(self.key) <= limits.key_bytes_max and len(self.value) <= limits.value_bytes_max and self.is_plain():
             return slot_of(self.key)
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
-        check_reserved(self.ttl_ms, self.lease)
+        check_ttl(self.ttl_ms, self.ttl_kind)
+        check_lease(self.lease)
         self.check_conditions(limits)
         return slot
 
@@ -84,7 +89,7 @@ class Put(ConditionalWrite):
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
-        state.put(self.key, self.value)
+        state.put(self.key, self.value, state.lifetime(self.ttl_ms, self.ttl_kind, entry))
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
     def encode(self, writer: FieldWriter) -> None:
@@ -95,16 +100,17 @@ class Put(ConditionalWrite):
             conditions=encode_conditions(self.conditions),
             namespace=self.namespace,
             ttl_ms=self.ttl_ms,
+            ttl_kind=self.ttl_kind,
             lease=self.lease,
         )
 
     @staticmethod
     def decode(reader: FieldReader) -> "Put":
-        reader.allow(STAMPED | EXTENDED | EXPIRY | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
+        reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
         key, value = reader.key_and_value()
         previous = bool(reader.found & RETURN_PREVIOUS)
-        return Put(key, value, conditions, previous, reader.ttl_ms, reader.lease, reader.namespace)
+        return Put(key, value, conditions, previous, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())
 
 
 @dataclass(slots=True)
@@ -119,6 +125,11 @@ class PutMany(Operation):
     keys: list[bytes]
     values: list[bytes]
     """As many as keys."""
+    ttl_ms: int = 0
+    """Of each key, fixed."""
+
+    def feature_level(self) -> int:
+        return CACHE if self.ttl_ms else BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         keys, values = self.keys, self.values
@@ -132,6 +143,7 @@ class PutMany(Operation):
                 check_key(key, limits)
             for value in values:
                 check_value(value, limits)
+        check_ttl(self.ttl_ms, TtlKind.FIXED)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[Access]:
@@ -154,15 +166,16 @@ class PutMany(Operation):
         if not count or count != len(values):
             raise ValueError(f"many puts of {count} keys and {len(values)} values cannot be encoded")
         lengths = pack(f">{count}H{count}I", *map(len, keys), *map(len, values))
-        writer.write(flags=flags, body=(_COUNT.pack(count), lengths, *keys, *values))
+        writer.write(flags=flags, body=(_COUNT.pack(count), lengths, *keys, *values), ttl_ms=self.ttl_ms)
 
     @staticmethod
     def decode(reader: FieldReader) -> "PutMany":
-        reader.allow(STAMPED | NUMBERED if reader.found & STAMPED else 0)
+        timed = 0 if reader.namespace else EXTENDED | TTL_MS
+        reader.allow(timed | STAMPED | NUMBERED if reader.found & STAMPED else timed)
         (count,) = reader.unpack(_COUNT)
         if not count:
             raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
         lengths: tuple[int, ...] = unpack_from(f">{count}H{count}I", reader.data, reader.at)
         reader.at += 6 * count
         parts = [reader.take(size) for size in lengths]
-        return PutMany(parts[:count], parts[count:])
+        return PutMany(parts[:count], parts[count:], reader.ttl_ms)

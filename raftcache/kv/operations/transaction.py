@@ -12,7 +12,6 @@ from raftcache.kv.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, Fie
 from raftcache.kv.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
 from raftcache.kv.limits import TRANSACTION_REPLY_BYTES_CEILING, KvLimits, check_namespace, facts, shown
 from raftcache.kv.operations.conditions import (
-    ConditionalWrite,
     Conditions,
     all_hold,
     bytes_of,
@@ -101,9 +100,9 @@ class Transaction(Operation):
                     f"{self.namespace}"
                 )
             places.setdefault(operation.check(limits, internal=internal), key)
-            if isinstance(operation, ConditionalWrite) and operation.conditions:
+            if operation.has_conditions():
                 raise InvalidRequest(
-                    f"the operation on {shown(key)} inside a transaction has conditions of its own: move them to the "
+                    f"the operation on {shown(key)} inside a transaction has conditions of its own, or bounds: move them to the "
                     f"transaction's conditions"
                 )
             # Without conditions an operation is its keys and values.

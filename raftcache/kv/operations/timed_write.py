@@ -1,0 +1,29 @@
+"""What all writes have in common that can give their key a TTL."""
+
+from raftcache.feature_level import BASE, CACHE
+from raftcache.ids import Slot
+from raftcache.kv.evaluation import Evaluation
+from raftcache.kv.lifetime import Lifetime, TtlKind, check_ttl
+from raftcache.kv.limits import KvLimits
+from raftcache.kv.operations.operation import KeyOperation
+from raftcache.kv.results import KeyEntry
+
+
+class TimedWrite(KeyOperation):
+    """See the module."""
+
+    __slots__ = ()
+
+    ttl_ms: int
+    ttl_kind: TtlKind
+
+    def feature_level(self) -> int:
+        return CACHE if self.ttl_ms or self.ttl_kind else BASE
+
+    def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
+        check_ttl(self.ttl_ms, self.ttl_kind)
+        return KeyOperation.check_key(self, limits, internal=internal)
+
+    def lifetime_if_new(self, state: Evaluation, entry: KeyEntry | None) -> Lifetime:
+        """For a write that changes a value in place: its TTL counts only where it creates the key."""
+        return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)
