@@ -3,15 +3,16 @@
 A flow's result is what the method returns; several flows are pages of an iterator.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, overload
 
 from raftcache.client.arguments import whole
 from raftcache.client.batch import BatchRun
 from raftcache.client.course import Core, Course
+from raftcache.client.expiry import Duration
 from raftcache.client.flows import NO_SLOT, adopt, is_stale, perform
 from raftcache.client.keys import bounds_of
-from raftcache.client.ops import SCAN, SHARD_MAP, Operation, age_of, entry_of
+from raftcache.client.ops import SCAN, SHARD_MAP, Operation, age_of, entry_of, get
 from raftcache.client.options import Consistency
 from raftcache.client.results import Entry, Outcome, Pong, ShardMap, Value
 from raftcache.client.routes import shard_map_of
@@ -52,6 +53,28 @@ def batch(
     Not atomic. Operations on one key take effect in the order given, one after the other.
     """
     return BatchRun(core, operations, timeout, consistency).run()
+
+
+def get_many(
+    core: Core,
+    keys: Iterable[str | bytes],
+    *,
+    max_age: Duration | None = None,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Entry | None]]:
+    """`get` of many keys, in any shards, with one request to each node. There is no common snapshot.
+
+    Raises the error of the first key that could not be read; `batch` returns them one by one.
+    """
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"keys is a list of keys, and not the one key {keys!r}")
+    reads = [get(key, max_age=max_age) for key in keys]
+    found: list[Any] = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
+    for outcome in found:
+        if isinstance(outcome, RaftCacheError):
+            raise outcome
+    return found
 
 
 def scan(

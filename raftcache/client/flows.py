@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from raftcache.client.course import Core, Course, Verdict, judge
 from raftcache.client.errors import ClientClosed, ConditionFailed
 from raftcache.client.failure import CallFailure
-from raftcache.client.ops import CLOSE_SESSION, OPEN_SESSION, SHARD_MAP, Method, Operation
+from raftcache.client.ops import CLOSE_SESSION, GET, OPEN_SESSION, SHARD_MAP, Method, Operation
 from raftcache.client.options import check_consistency
 from raftcache.client.routes import NO_SHARD
 from raftcache.client.sessions import Ticket, WriteSession, WriteSessions
@@ -42,7 +42,7 @@ def run_operation(
     kind, message = operation.kind, operation.message
     stale = False
     if not kind.writes:
-        stale = is_stale(core, consistency)
+        stale = is_stale(core, consistency) or (kind is GET and message.max_age_ms > 0)
         if stale:
             message.consistency = types_pb2.CONSISTENCY_STALE
     course = Course(core, timeout)

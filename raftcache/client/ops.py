@@ -9,16 +9,18 @@ times.
 """
 
 # These functions say what the methods take, return and raise; `make proto` writes `methods.py` from them. A new operation needs its
-# function, one that reads its answer, and an `OperationKind` with the function's name in capitals, which `KINDS` lists.
+# function, one that reads its answer, and an `OperationKind` with the function's name in capitals.
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 from google.protobuf.message import Message
 
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX, items, whole
 from raftcache.client.errors import ConditionFailed
+from raftcache.client.expiry import Duration, Ttl, fill_expiry, milliseconds
 from raftcache.client.keys import encode_key, encode_value
 from raftcache.client.results import CasResult, DeleteResult, Entry, OperationValue, PutResult, TxnResult, Value
 from raftcache.client.when import Condition, fill_condition
@@ -26,7 +28,21 @@ from raftcache.errors import InvalidRequest, error_of
 from raftcache.kv.slots import slot_of
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 
-__all__ = ["cas", "delete", "get", "incr", "put", "txn"]
+__all__ = [
+    "append",
+    "cas",
+    "delete",
+    "get",
+    "get_and_delete",
+    "get_and_set",
+    "get_and_touch",
+    "incr",
+    "persist",
+    "put",
+    "touch",
+    "ttl",
+    "txn",
+]
 
 T_co = TypeVar("T_co", covariant=True)
 Request = TypeVar("Request", bound=Message)
@@ -90,10 +106,16 @@ class Operation(Generic[T_co]):
 # --- Get ------------------------------------------------------------------------------------------------------------
 
 
-def get(key: str | bytes) -> Operation[Entry | None]:
-    """The entry of a key; None if there is no such key."""
+def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry | None]:
+    """The entry of a key; None if there is no such key.
+
+    With `max_age` the nearest replica answers if it is at most so many seconds behind, else the leader.
+    """
     data = encode_key(key)
-    return Operation(GET, kv_pb2.GetRequest(key=data), (data,), len(data))
+    message = kv_pb2.GetRequest(key=data)
+    if max_age is not None:
+        message.max_age_ms = min(milliseconds("max_age", max_age), AGE_UNKNOWN_MS - 1)
+    return Operation(GET, message, (data,), len(data))
 
 
 def _read_get(response: kv_pb2.GetResponse, _: bytes) -> Entry | None:
@@ -113,6 +135,9 @@ def put(
     key: str | bytes,
     value: bytes,
     *,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+    keep_ttl: bool = False,
     if_absent: bool = False,
     if_exists: bool = False,
     if_version: int | None = None,
@@ -121,10 +146,15 @@ def put(
 ) -> Operation[PutResult]:
     """Writes a key if all conditions hold. `if_revision` compares `Entry.revision`; 0 means that the key is absent.
 
+    The key expires after `ttl` seconds, or at that `datetime`. With `sliding` each read begins the TTL anew. Without `ttl` the key
+    loses the one that it had, unless `keep_ttl`.
+
     Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.PutRequest(key=data, value=content)
+    if ttl is not None or sliding or keep_ttl:
+        fill_expiry(message, ttl, sliding=sliding, keep_ttl=keep_ttl)
     if return_previous:
         message.return_previous = True
     if if_absent or if_exists or if_version is not None or if_revision is not None:
@@ -194,10 +224,14 @@ def _fill_own(
         add().mod_revision = whole("if_revision", if_revision, hi=UINT64_MAX)
 
 
-def _condition_failed(response: kv_pb2.PutResponse | kv_pb2.DeleteResponse, key: bytes) -> ConditionFailed:
+def _condition_failed(
+    response: kv_pb2.PutResponse | kv_pb2.DeleteResponse | kv_pb2.IncrementResponse,
+    key: bytes,
+    what: str = "a condition",
+) -> ConditionFailed:
     current = entry_of(response.current) if response.HasField("current") else None
     stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
-    error = ConditionFailed(f"a condition on {key!r} does not hold: {stored}; nothing was changed", current=current)
+    error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
     error.shard = response.header.shard
     return error
 
@@ -205,10 +239,19 @@ def _condition_failed(response: kv_pb2.PutResponse | kv_pb2.DeleteResponse, key:
 # --- Compare and swap -----------------------------------------------------------------------------------------------
 
 
-def cas(key: str | bytes, expected: bytes | None, value: bytes) -> Operation[CasResult]:
-    """Writes a key if its value is `expected`; None expects it to be absent. Raises: `AmbiguousResult`."""
+def cas(
+    key: str | bytes,
+    expected: bytes | None,
+    value: bytes,
+    *,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+    keep_ttl: bool = False,
+) -> Operation[CasResult]:
+    """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.CompareAndSwapRequest(key=data, value=content)
+    fill_expiry(message, ttl, sliding=sliding, keep_ttl=keep_ttl)
     size = len(data) + len(content)
     if expected is not None:
         message.expected = encode_value(expected)
@@ -232,10 +275,22 @@ CAS = OperationKind(
 # --- Increment ------------------------------------------------------------------------------------------------------
 
 
-def incr(key: str | bytes, delta: int = 1, *, initial: int = 0) -> Operation[int]:
+def incr(
+    key: str | bytes,
+    delta: int = 1,
+    *,
+    initial: int = 0,
+    minimum: int | None = None,
+    maximum: int | None = None,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+) -> Operation[int]:
     """Adds to the number at a key, stored as decimal digits; an absent key counts as `initial`. Returns the sum.
 
-    Raises: `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
+    `ttl` counts only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+
+    Raises: `ConditionFailed`, with what is stored and its TTL, if the sum would pass `minimum` or `maximum`;
+    `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
     """
     data = encode_key(key)
     message = kv_pb2.IncrementRequest(
@@ -243,14 +298,108 @@ def incr(key: str | bytes, delta: int = 1, *, initial: int = 0) -> Operation[int
         delta=whole("delta", delta, INT64_MIN, INT64_MAX),
         initial=whole("initial", initial, INT64_MIN, INT64_MAX),
     )
+    if minimum is not None:
+        message.minimum = whole("minimum", minimum, INT64_MIN, INT64_MAX)
+    if maximum is not None:
+        message.maximum = whole("maximum", maximum, INT64_MIN, INT64_MAX)
+    fill_expiry(message, ttl, sliding=sliding)
     return Operation(INCR, message, (data,), len(data) + 16)
 
 
-def _read_incr(response: kv_pb2.IncrementResponse, _: bytes) -> int:
+def _read_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
+    if response.out_of_bounds:
+        raise _condition_failed(response, key, "the bound")
     return response.value
 
 
 INCR = OperationKind("increment", Method(f"{SERVICE}/Increment", kv_pb2.IncrementResponse.FromString), True, _read_incr)
+
+
+# --- Append ---------------------------------------------------------------------------------------------------------
+
+
+def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> Operation[int]:
+    """Adds bytes to the end of a value, and returns its new length. An absent key is created, with `ttl`.
+
+    Raises: `ValueTooLarge` if the whole would be; `AmbiguousResult`.
+    """
+    data, content = encode_key(key), encode_value(value)
+    message = kv_pb2.AppendRequest(key=data, value=content)
+    fill_expiry(message, ttl, sliding=sliding)
+    return Operation(APPEND, message, (data,), len(data) + len(content))
+
+
+APPEND = OperationKind(
+    "append", Method(f"{SERVICE}/Append", kv_pb2.AppendResponse.FromString), True, lambda response, _: response.length
+)
+
+
+# --- TTL ------------------------------------------------------------------------------------------------------------
+
+
+def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[bool]:
+    """Gives a key another TTL, as `put` takes it; False if there is no such key. Version and revision stay. Raises: `AmbiguousResult`."""
+    data = encode_key(key)
+    message = kv_pb2.TouchRequest(key=data)
+    fill_expiry(message, ttl, sliding=sliding)
+    return Operation(TOUCH, message, (data,), len(data))
+
+
+def persist(key: str | bytes) -> Operation[bool]:
+    """Removes the TTL of a key; False if there is no such key. Raises: `AmbiguousResult`."""
+    return touch(key, math.inf)
+
+
+TOUCH = PERSIST = OperationKind(
+    "touch", Method(f"{SERVICE}/Touch", kv_pb2.TouchResponse.FromString), True, lambda response, _: response.found
+)
+
+
+def ttl(key: str | bytes) -> Operation[float | None]:
+    """Seconds until a key expires; `math.inf` if it does not, None if there is no such key. Renews no sliding TTL."""
+    data = encode_key(key)
+    return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
+
+
+def _read_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
+    return entry_of(response.entry).ttl if response.HasField("entry") else None
+
+
+TTL = OperationKind(
+    "time_to_live", Method(f"{SERVICE}/TimeToLive", kv_pb2.TimeToLiveResponse.FromString), False, _read_ttl
+)
+
+
+# --- Writes that return what they found -----------------------------------------------------------------------------
+
+
+def get_and_set(
+    key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
+) -> Operation[Entry | None]:
+    """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
+
+
+def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
+    """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_DELETE, delete(key))
+
+
+def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
+    """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
+
+
+def _returning(kind: OperationKind, write: Operation[Any]) -> Operation[Entry | None]:
+    write.kind, write.message.return_previous = kind, True
+    return write
+
+
+def _read_previous(response: Any, _: bytes) -> Entry | None:
+    return entry_of(response.previous) if response.HasField("previous") else None
+
+
+GET_AND_SET, GET_AND_DELETE, GET_AND_TOUCH = (kind._replace(read=_read_previous) for kind in (PUT, DELETE, TOUCH))
 
 
 # --- Transaction ----------------------------------------------------------------------------------------------------
@@ -279,6 +428,7 @@ def txn(
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}
+    kinds: dict[str, list[OperationKind]] = {"then": [], "otherwise": []}
     size = 0
     for condition in items("conditions", conditions, Condition, "raftcache.when, as in [when.exists(key)],"):
         fill_condition(message.conditions.add(), condition)
@@ -286,35 +436,35 @@ def txn(
         size += len(condition.key) + (len(condition.operand) if isinstance(condition.operand, bytes) else 8)
     for name, branch, operations in (("then", message.then, then), ("otherwise", message.otherwise, otherwise)):
         for operation in items(name, operations, Operation, "raftcache.ops, as in [ops.get(key)],"):
-            if operation.kind is TXN:
+            if operation.kind.field == TXN.field:
                 raise InvalidRequest("a transaction stands inside a transaction")
             fill_operation(branch.add(), operation)
+            kinds[name].append(operation.kind)
             keys.update(dict.fromkeys(operation.keys))
             size += operation.size
     if not keys:
         raise InvalidRequest("the transaction has neither conditions nor operations")
-    return Operation(TXN, message, tuple(keys), size)
+    return Operation(TXN._replace(read=partial(_read_txn, kinds)), message, tuple(keys), size)
 
 
-def _read_txn(response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
+def _read_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
     results: list[OperationValue] = []
-    for item in response.results:
+    for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
         name = item.WhichOneof("result")
         if name == "error" or name is None:
             raise error_of(item.error.reason, item.error.message, dict(item.error.metadata))
         # Results inside a transaction have no headers: they share the transaction's.
         inner = getattr(item, name)
         inner.header.CopyFrom(response.header)
-        results.append(KINDS[name].read(inner, b""))
+        results.append(kind.read(inner, b""))
     header = response.header
     return TxnResult(response.succeeded, tuple(results), header.revision, header.shard)
 
 
 TXN = OperationKind(
-    "transaction", Method(f"{SERVICE}/Transaction", kv_pb2.TransactionResponse.FromString), True, _read_txn
+    "transaction", Method(f"{SERVICE}/Transaction", kv_pb2.TransactionResponse.FromString), True, partial(_read_txn, {})
 )
-
-KINDS = {kind.field: kind for kind in (GET, PUT, DELETE, CAS, INCR, TXN)}
+"""Each transaction has a copy that knows its operations."""
 
 
 # --- What they share ------------------------------------------------------------------------------------------------
@@ -329,7 +479,8 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
 
 def entry_of(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
     """A key as the answer tells it."""
-    return Entry(message.key, message.value, message.version, message.mod_revision, message.create_revision, age)
+    left = message.ttl_ms / 1000 or math.inf
+    return Entry(message.key, message.value, message.version, message.mod_revision, message.create_revision, age, left)
 
 
 def age_of(age_ms: int) -> float:

@@ -3,7 +3,8 @@
 Revisions count the mutating commands of one *shard*; those of different shards do not compare.
 """
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 from raftcache.errors import RaftCacheError
@@ -32,6 +33,8 @@ class Entry:
     """The shard's revision at which the key was created."""
     age: float = 0.0
     """Of a stale read: how many seconds the answer may be old; infinite if the replica has heard from no leader since its start."""
+    ttl: float = field(default=math.inf, compare=False)
+    """Seconds that the key had left when it was read; infinite if it does not expire."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +96,9 @@ class TxnResult(Generic[V_co]):
         return self.succeeded
 
 
-OperationValue: TypeAlias = Entry | PutResult | DeleteResult | CasResult | TxnResult | int | None
+OperationValue: TypeAlias = Entry | PutResult | DeleteResult | CasResult | TxnResult | bool | int | float | None
 """What one operation returns: a get `Entry | None`, an incr `int`."""
-Value = TypeVar("Value", Entry | None, PutResult, DeleteResult, CasResult, TxnResult, int)
+Value = TypeVar("Value", Entry | None, PutResult, DeleteResult, CasResult, TxnResult, bool, int, float | None)
 """What operations of one kind return. Invariant: together they are `OperationValue`."""
 Outcome: TypeAlias = OperationValue | RaftCacheError
 """What became of one operation of a batch."""

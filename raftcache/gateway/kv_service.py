@@ -220,10 +220,10 @@ def _plain(single: Translation, message: bytes) -> Decoded | None:
     if single.operation is Put:
         put = plain_put(message)
         if put is not None:
-            key, value, stamp = put
+            key, value, ttl_ms, stamp = put
             if stamp is not None:
                 stamp.check()
-            return Put(key, value), stamp, Consistency.LINEARIZABLE
+            return Put(key, value, ttl_ms=ttl_ms), stamp, Consistency.LINEARIZABLE
     elif single.operation is Get:
         key_alone = plain_key(message)
         if key_alone is not None:

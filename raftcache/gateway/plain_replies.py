@@ -84,7 +84,12 @@ def _entry(entry: KeyEntry) -> bytes:
     fields += (
         _number(b"\x18", entry.version) + _number(b"\x20", entry.create_revision) + _number(b"\x28", entry.mod_revision)
     )
-    return fields + _number(b"\x30", entry.lease) + _number(b"\x38", entry.expiry_ms)
+    fields += _number(b"\x30", entry.lease)
+    if entry.expiry_ms:
+        fields += (
+            _number(b"\x38", entry.expiry_ms) + _number(b"\x40", entry.ttl_ms) + _number(b"\x48", entry.sliding_ms)
+        )
+    return fields
 
 
 def _number(tag: bytes, number: int) -> bytes:

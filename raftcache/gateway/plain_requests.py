@@ -1,4 +1,4 @@
-"""The most frequent requests, decoded by hand: a Get of a key, a Put of a key and a value, and batches of nothing but such puts.
+"""The most frequent requests, decoded by hand: a Get of a key, a Put of a key, a value and a fixed TTL, and batches of nothing but such puts.
 
 protobuf takes a microsecond to make an object for each put and to hand out its fields. What holds anything else, or is encoded in
 another way than the shortest, gives None here and is left to the library; so this file need not know the rest of the messages.
@@ -8,10 +8,12 @@ Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.
 
 from typing import Final, NamedTuple
 
+from raftcache.kv.lifetime import TTL_MS_MAX
 from raftcache.kv.operations import SessionStamp
 
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
+_TTL: Final = 0x50
 _STAMP: Final = 0x6A
 _OPERATION: Final = 0x0A
 _PUT: Final = 0x12
@@ -26,6 +28,8 @@ class Puts(NamedTuple):
     """With the next two columns the stamps: one for each put, or none at all."""
     sequences: list[int]
     first_unacked: list[int]
+    ttl_ms: int
+    """The same for all."""
 
     def stamp(self, position: int) -> SessionStamp | None:
         """Of one put."""
@@ -46,19 +50,20 @@ def plain_key(data: bytes) -> bytes | None:
     return None
 
 
-def plain_put(data: bytes) -> tuple[bytes, bytes, SessionStamp | None] | None:
-    """Key, value and stamp of a `PutRequest` that has nothing else."""
+def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
+    """Key, value, TTL and stamp of a `PutRequest` that has nothing else."""
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
         if key_at < 0:
             return None
         stamp = None
-        if value_end < len(data):
-            numbers = _stamp(data, value_end, len(data))
+        ttl_ms, stamp_at = _ttl(data, value_end, len(data))
+        if stamp_at < len(data):
+            numbers = _stamp(data, stamp_at, len(data))
             if not numbers[0]:
                 return None
             stamp = SessionStamp(*numbers)
-        return data[key_at:key_end], data[value_at:value_end], stamp
+        return data[key_at:key_end], data[value_at:value_end], ttl_ms, stamp
     except IndexError:
         return None
 
@@ -75,7 +80,7 @@ def plain_puts(data: bytes) -> Puts | None:
     first_unacked: list[int] = []
     at, end = 0, len(data)
     head = between = b""
-    key_at = key_end = value_at = value_end = size = 0
+    key_at = key_end = value_at = value_end = size = ttl_ms = 0
     try:
         while at < end:
             if not (head and data.startswith(head, at) and data.startswith(between, at + key_end)):
@@ -97,8 +102,12 @@ def plain_puts(data: bytes) -> Puts | None:
                 between = data[at + key_end : at + value_at]
             keys.append(data[at + key_at : at + key_end])
             values.append(data[at + value_at : at + value_end])
-            if value_end < size:
-                session, sequence, first = _stamp(data, at + value_end, at + size)
+            own_ttl_ms, stamp_at = _ttl(data, at + value_end, at + size)
+            if at and own_ttl_ms != ttl_ms:
+                return None
+            ttl_ms = own_ttl_ms
+            if stamp_at < at + size:
+                session, sequence, first = _stamp(data, stamp_at, at + size)
                 if not session:
                     return None
                 sessions.append(session)
@@ -109,7 +118,7 @@ def plain_puts(data: bytes) -> Puts | None:
         return None
     if at != end or (sessions and len(sessions) != len(keys)):
         return None
-    return Puts(keys, values, sessions, sequences, first_unacked)
+    return Puts(keys, values, sessions, sequences, first_unacked, ttl_ms)
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
@@ -126,6 +135,15 @@ def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
                 if size and value_at + size <= end:
                     return key_at, key_end, value_at, value_at + size
     return -1, -1, -1, -1
+
+
+def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
+    """The `ttl_ms` that `data[at:end]` begins with, and where it ends; 0 and `at` where there is no valid one. Raises: `IndexError`."""
+    if at < end and data[at] == _TTL:
+        ttl_ms, behind = _number(data, at + 1)
+        if 0 < ttl_ms <= TTL_MS_MAX and behind <= end:
+            return ttl_ms, behind
+    return 0, at
 
 
 def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:

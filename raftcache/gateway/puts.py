@@ -4,7 +4,7 @@
                         └─ PutMany ──► shard 2
 
 Rules of this file:
-- a plain put has a key and a value within the limits, and nothing else but a session stamp. `put_batch` returns None for
+- a plain put has a key and a value within the limits, and nothing else but a session stamp and a fixed TTL that all share. `put_batch` returns None for
   a batch with anything else in it, and the general path takes it;
 - stamped puts take this path if their shard is led here and their sequence numbers are consecutive. Each keeps its own number. If
   they have no common result, each is sent again by itself; the session applies none of them twice;
@@ -97,13 +97,14 @@ class PutBatch:
 
     def requests(self) -> list[Request]:
         """What the node is to be asked for first."""
-        keys, values = self._puts.keys, self._puts.values
+        keys, values, ttl_ms = self._puts.keys, self._puts.values, self._puts.ttl_ms
         if len(self._by_shard) == 1:
             return [
-                self._request(shard, positions, PutMany(keys, values)) for shard, positions in self._by_shard.items()
+                self._request(shard, positions, PutMany(keys, values, ttl_ms))
+                for shard, positions in self._by_shard.items()
             ]
         return [
-            self._request(shard, places, PutMany([keys[at] for at in places], [values[at] for at in places]))
+            self._request(shard, places, PutMany([keys[at] for at in places], [values[at] for at in places], ttl_ms))
             for shard, places in self._by_shard.items()
         ]
 
@@ -156,7 +157,7 @@ class PutBatch:
         key = puts.keys[position]
         return Request(
             Part(self, (position,)),
-            Put(key, puts.values[position]),
+            Put(key, puts.values[position], ttl_ms=puts.ttl_ms),
             slot_of(key),
             self._deadline_ns,
             stamp=puts.stamp(position),

@@ -8,8 +8,8 @@ entries and takes those below the *horizon*, the least key that some shard has n
 
 Rules of this file:
 - no common snapshot: each shard's part is read at its own moment (the interface says so);
-- progress: a page ends the scan, or moves its start beyond the last entry shown. The shard that sets the horizon showed at
-  least one entry below it;
+- progress: a page ends the scan, or moves its start beyond the last entry shown. The shard that sets the horizon has passed at
+  least one key below it;
 - memory is bounded: each shard is asked for twice its share of the page, because keys do not spread evenly, and for no
   less than a floor;
 - a page token names a place, no state: any node can go on with it. A count's token has one place for each unfinished
@@ -38,8 +38,8 @@ SHARE_ENTRIES_MIN = 16
 SHARE_BYTES_MIN = 64 << 10
 """Below these a shard's share saves nothing: the round trip costs more."""
 
-ENTRY_BYTES_MAX = 48
-"""What an entry takes on the page beside its key and value: tags, lengths and three numbers."""
+ENTRY_BYTES_MAX = 84
+"""What an entry takes on the page beside its key and value: tags, lengths and seven numbers."""
 TOKEN_BYTES_MAX = 1 << 10
 """What stands behind the entries: the next page's token, with one key in it, and their count."""
 

@@ -15,7 +15,10 @@ from raftcache.errors import InvalidRequest, RaftCacheError, error_of
 from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.plain_replies import plain_reply
 from raftcache.gateway.routes import Hints
+from raftcache.kv.lifetime import bad_ttl
+from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.kv.operations import (
+    Append,
     CloseSession,
     CompareAndSwap,
     Comparison,
@@ -35,8 +38,11 @@ from raftcache.kv.operations import (
     Result,
     SessionResult,
     SessionStamp,
+    TimeToLive,
+    Touch,
     Transaction,
     TransactionResult,
+    TtlKind,
     WriteResult,
 )
 from raftcache.node.api import Consistency, Reply
@@ -66,6 +72,14 @@ _NUMBERS = {
     "create_revision": ConditionKind.CREATE_REVISION,
 }
 
+_TTL_KINDS: Final = {
+    "ttl_ms": TtlKind.FIXED,
+    "sliding_ttl_ms": TtlKind.SLIDING,
+    "expire_at_ms": TtlKind.UNTIL,
+    "keep_ttl": TtlKind.KEEP,
+    "no_ttl": TtlKind.FOREVER,
+}
+
 
 class Translation:
     """One operation in protobuf. Its messages are found by its name: method `Get`, `GetRequest`, `GetResponse`."""
@@ -90,19 +104,31 @@ class Translation:
 
 
 def _get(message: kv_pb2.GetRequest) -> Get:
-    return Get(message.key, message.namespace)
+    return Get(message.key, message.namespace, message.max_age_ms)
+
+
+def _ttl(message: Any) -> tuple[int, TtlKind]:
+    """What the `expiry` of a write says."""
+    name = message.WhichOneof("expiry")
+    given = False if name is None else getattr(message, name)
+    if isinstance(given, bool):
+        return 0, _TTL_KINDS[name] if given else TtlKind.FIXED
+    if not given:
+        raise bad_ttl(0)
+    return given, _TTL_KINDS[name]
 
 
 def _put(message: kv_pb2.PutRequest) -> Put:
-    key = message.key
+    key, (ttl_ms, ttl_kind) = message.key, _ttl(message)
     return Put(
         key,
         message.value,
         _conditions(message.conditions, key),
         message.return_previous,
-        message.ttl_ms,
+        ttl_ms,
         message.lease,
         message.namespace,
+        ttl_kind,
     )
 
 
@@ -113,12 +139,26 @@ def _delete(message: kv_pb2.DeleteRequest) -> Delete:
 
 def _compare_and_swap(message: kv_pb2.CompareAndSwapRequest) -> CompareAndSwap:
     expected = message.expected if message.HasField("expected") else None
-    return CompareAndSwap(message.key, expected, message.value, message.ttl_ms, message.lease, message.namespace)
+    ttl_ms, ttl_kind = _ttl(message)
+    return CompareAndSwap(message.key, expected, message.value, ttl_ms, message.lease, message.namespace, ttl_kind)
 
 
 def _increment(message: kv_pb2.IncrementRequest) -> Increment:
     delta = message.delta if message.HasField("delta") else 1
-    return Increment(message.key, delta, message.initial, message.namespace)
+    minimum = message.minimum if message.HasField("minimum") else INTEGER_MIN
+    maximum = message.maximum if message.HasField("maximum") else INTEGER_MAX
+    ttl_ms, ttl_kind = _ttl(message)
+    return Increment(message.key, delta, message.initial, message.namespace, ttl_ms, ttl_kind, minimum, maximum)
+
+
+def _append(message: kv_pb2.AppendRequest) -> Append:
+    ttl_ms, ttl_kind = _ttl(message)
+    return Append(message.key, message.value, ttl_ms, ttl_kind, message.namespace)
+
+
+def _touch(message: kv_pb2.TouchRequest) -> Touch:
+    ttl_ms, ttl_kind = _ttl(message)
+    return Touch(message.key, ttl_ms, ttl_kind, message.return_previous, message.namespace)
 
 
 def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
@@ -197,10 +237,10 @@ def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
     if entry.lease:
         message.lease = entry.lease
     if entry.expiry_ms:
-        message.expiry_ms = entry.expiry_ms
+        message.expiry_ms, message.ttl_ms, message.sliding_ttl_ms = entry.expiry_ms, entry.ttl_ms, entry.sliding_ms
 
 
-def _fill_get(message: kv_pb2.GetResponse, _: Get, result: Result) -> None:
+def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operation, result: Result) -> None:
     assert isinstance(result, GetResult), f"a Get was answered by {result}"
     if result.entry is not None:
         fill_entry(message.entry, result.entry)
@@ -222,8 +262,25 @@ def _fill_write(
 
 
 def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Result) -> None:
-    assert isinstance(result, IncrementResult), f"an Increment was answered by {result}"
-    message.value = result.value
+    if isinstance(result, IncrementResult):
+        message.value = result.value
+        return
+    assert isinstance(result, WriteResult), f"an Increment was answered by {result}"
+    message.out_of_bounds = True
+    if result.current is not None:
+        fill_entry(message.current, result.current)
+
+
+def _fill_append(message: kv_pb2.AppendResponse, _: Append, result: Result) -> None:
+    assert isinstance(result, IncrementResult), f"an Append was answered by {result}"
+    message.length = result.value
+
+
+def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None:
+    assert isinstance(result, WriteResult), f"a Touch was answered by {result}"
+    message.found = result.succeeded
+    if result.previous is not None:
+        fill_entry(message.previous, result.previous)
 
 
 def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transaction, result: Result) -> None:
@@ -255,6 +312,9 @@ TRANSLATIONS: Final = (
     Translation(Delete, _delete, _fill_write),
     Translation(CompareAndSwap, _compare_and_swap, _fill_write),
     Translation(Increment, _increment, _fill_increment),
+    Translation(Append, _append, _fill_append),
+    Translation(Touch, _touch, _fill_touch),
+    Translation(TimeToLive, lambda message: TimeToLive(message.key, message.namespace), _fill_get),
     Translation(Transaction, _transaction, _fill_transaction),
     Translation(OpenSession, lambda _: OpenSession(), _fill_open_session),
     Translation(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
@@ -281,6 +341,12 @@ Decoded = tuple[Operation, SessionStamp | None, Consistency]
 def decode(translation: Translation, message: Any) -> Decoded:
     """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. Raises: `InvalidRequest`."""
     operation = translation.decode(message)
+    if type(operation) is Get and operation.max_age_ms:
+        if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
+            raise InvalidRequest(
+                "a linearizable read has no age: leave out one of the two", metadata={"field": "max_age_ms"}
+            )
+        return operation, None, Consistency.STALE
     if not operation.writes():
         return operation, None, consistency_of(message.consistency)
     if not message.HasField("stamp"):

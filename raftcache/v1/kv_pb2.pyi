@@ -16,7 +16,7 @@ Optional metadata:
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
 
-`ttl_ms`, `lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
+`lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc
@@ -42,10 +42,15 @@ class GetRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
+    MAX_AGE_MS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
+    max_age_ms: _builtins.int
+    """If not 0: the nearest replica answers if it is at most so many milliseconds behind, else the leader. Leave `consistency`
+    unset.
+    """
     namespace: _builtins.int
     """Reserved; 0."""
     consistency: _types_pb2.Consistency.ValueType
@@ -54,12 +59,13 @@ class GetRequest(_message.Message):
         self,
         *,
         key: _builtins.bytes = ...,
+        max_age_ms: _builtins.int = ...,
         namespace: _builtins.int = ...,
         consistency: _types_pb2.Consistency.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "max_age_ms", b"max_age_ms", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -106,6 +112,10 @@ class PutRequest(_message.Message):
     CONDITIONS_FIELD_NUMBER: _builtins.int
     RETURN_PREVIOUS_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
+    NO_TTL_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
@@ -116,7 +126,15 @@ class PutRequest(_message.Message):
     return_previous: _builtins.bool
     """Return what was stored before."""
     ttl_ms: _builtins.int
-    """Reserved; 0."""
+    """The key expires after so many milliseconds, 1 to 100 years."""
+    sliding_ttl_ms: _builtins.int
+    """The same, counted from the last read: the key lives at least 0.9 of it after each."""
+    expire_at_ms: _builtins.int
+    """The key expires at this time, in milliseconds since 1970."""
+    keep_ttl: _builtins.bool
+    """The key keeps the TTL that it has."""
+    no_ttl: _builtins.bool
+    """The key does not expire."""
     lease: _builtins.int
     """Reserved; 0."""
     namespace: _builtins.int
@@ -137,15 +155,21 @@ class PutRequest(_message.Message):
         conditions: _abc.Iterable[_types_pb2.Condition] | None = ...,
         return_previous: _builtins.bool = ...,
         ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
+        no_ttl: _builtins.bool = ...,
         lease: _builtins.int = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["stamp", b"stamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "key", b"key", "lease", b"lease", "namespace", b"namespace", "return_previous", b"return_previous", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "key", b"key", "lease", b"lease", "namespace", b"namespace", "no_ttl", b"no_ttl", "return_previous", b"return_previous", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
+    _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expiry) -> _WhichOneofReturnType_expiry | None: ...
 
 Global___PutRequest: _TypeAlias = PutRequest  # noqa: Y015
 
@@ -285,6 +309,10 @@ class CompareAndSwapRequest(_message.Message):
     EXPECTED_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
+    NO_TTL_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
@@ -295,7 +323,15 @@ class CompareAndSwapRequest(_message.Message):
     value: _builtins.bytes
     """The new value."""
     ttl_ms: _builtins.int
-    """Reserved; 0."""
+    """The key expires after so many milliseconds, 1 to 100 years."""
+    sliding_ttl_ms: _builtins.int
+    """The same, counted from the last read: the key lives at least 0.9 of it after each."""
+    expire_at_ms: _builtins.int
+    """The key expires at this time, in milliseconds since 1970."""
+    keep_ttl: _builtins.bool
+    """The key keeps the TTL that it has."""
+    no_ttl: _builtins.bool
+    """The key does not expire."""
     lease: _builtins.int
     """Reserved; 0."""
     namespace: _builtins.int
@@ -311,17 +347,26 @@ class CompareAndSwapRequest(_message.Message):
         expected: _builtins.bytes | None = ...,
         value: _builtins.bytes = ...,
         ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
+        no_ttl: _builtins.bool = ...,
         lease: _builtins.int = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected", "stamp", b"stamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected", "key", b"key", "lease", b"lease", "namespace", b"namespace", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "key", b"key", "lease", b"lease", "namespace", b"namespace", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected: _TypeAlias = _typing.Literal["expected"]  # noqa: Y015
     _WhichOneofArgType__expected: _TypeAlias = _typing.Literal["_expected", b"_expected"]  # noqa: Y015
+    _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
+    _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected) -> _WhichOneofReturnType__expected | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expiry) -> _WhichOneofReturnType_expiry | None: ...
 
 Global___CompareAndSwapRequest: _TypeAlias = CompareAndSwapRequest  # noqa: Y015
 
@@ -368,6 +413,13 @@ class IncrementRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     DELTA_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
+    MINIMUM_FIELD_NUMBER: _builtins.int
+    MAXIMUM_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
+    NO_TTL_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
@@ -376,6 +428,20 @@ class IncrementRequest(_message.Message):
     """What to add; unset: 1."""
     initial: _builtins.int
     """The number that an absent key counts as."""
+    minimum: _builtins.int
+    """Nothing is subtracted if the result would be lower."""
+    maximum: _builtins.int
+    """Nothing is added if the result would be higher."""
+    ttl_ms: _builtins.int
+    """The key expires after so many milliseconds, 1 to 100 years."""
+    sliding_ttl_ms: _builtins.int
+    """The same, counted from the last read: the key lives at least 0.9 of it after each."""
+    expire_at_ms: _builtins.int
+    """The key expires at this time, in milliseconds since 1970."""
+    keep_ttl: _builtins.bool
+    """The key keeps the TTL that it has."""
+    no_ttl: _builtins.bool
+    """The key does not expire."""
     namespace: _builtins.int
     """Reserved; 0."""
     @_builtins.property
@@ -388,16 +454,36 @@ class IncrementRequest(_message.Message):
         key: _builtins.bytes = ...,
         delta: _builtins.int | None = ...,
         initial: _builtins.int = ...,
+        minimum: _builtins.int | None = ...,
+        maximum: _builtins.int | None = ...,
+        ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
+        no_ttl: _builtins.bool = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_delta", b"_delta", "delta", b"delta", "stamp", b"stamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delta", b"_delta", "_maximum", b"_maximum", "_minimum", b"_minimum", "delta", b"delta", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "maximum", b"maximum", "minimum", b"minimum", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delta", b"_delta", "delta", b"delta", "initial", b"initial", "key", b"key", "namespace", b"namespace", "stamp", b"stamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delta", b"_delta", "_maximum", b"_maximum", "_minimum", b"_minimum", "delta", b"delta", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "initial", b"initial", "keep_ttl", b"keep_ttl", "key", b"key", "maximum", b"maximum", "minimum", b"minimum", "namespace", b"namespace", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delta: _TypeAlias = _typing.Literal["delta"]  # noqa: Y015
     _WhichOneofArgType__delta: _TypeAlias = _typing.Literal["_delta", b"_delta"]  # noqa: Y015
+    _WhichOneofReturnType__maximum: _TypeAlias = _typing.Literal["maximum"]  # noqa: Y015
+    _WhichOneofArgType__maximum: _TypeAlias = _typing.Literal["_maximum", b"_maximum"]  # noqa: Y015
+    _WhichOneofReturnType__minimum: _TypeAlias = _typing.Literal["minimum"]  # noqa: Y015
+    _WhichOneofArgType__minimum: _TypeAlias = _typing.Literal["_minimum", b"_minimum"]  # noqa: Y015
+    _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
+    _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__delta) -> _WhichOneofReturnType__delta | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__maximum) -> _WhichOneofReturnType__maximum | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__minimum) -> _WhichOneofReturnType__minimum | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expiry) -> _WhichOneofReturnType_expiry | None: ...
 
 Global___IncrementRequest: _TypeAlias = IncrementRequest  # noqa: Y015
 
@@ -409,8 +495,104 @@ class IncrementResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    OUT_OF_BOUNDS_FIELD_NUMBER: _builtins.int
+    CURRENT_FIELD_NUMBER: _builtins.int
     value: _builtins.int
     """The number after the addition."""
+    out_of_bounds: _builtins.bool
+    """True if `minimum` or `maximum` forbade it; nothing was written then, and `value` is 0."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def current(self) -> _types_pb2.KeyEntry:
+        """If so: what is stored, with its remaining TTL; unset if the key is absent."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        value: _builtins.int = ...,
+        out_of_bounds: _builtins.bool = ...,
+        current: _types_pb2.KeyEntry | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["current", b"current", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current", b"current", "header", b"header", "out_of_bounds", b"out_of_bounds", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IncrementResponse: _TypeAlias = IncrementResponse  # noqa: Y015
+
+@_typing.final
+class AppendRequest(_message.Message):
+    """Adds bytes to the end of a value. An absent key counts as empty."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
+    NO_TTL_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key."""
+    value: _builtins.bytes
+    """What to add. The whole value must stay within `limits.value_bytes_max`."""
+    ttl_ms: _builtins.int
+    """The key expires after so many milliseconds, 1 to 100 years."""
+    sliding_ttl_ms: _builtins.int
+    """The same, counted from the last read: the key lives at least 0.9 of it after each."""
+    expire_at_ms: _builtins.int
+    """The key expires at this time, in milliseconds since 1970."""
+    keep_ttl: _builtins.bool
+    """The key keeps the TTL that it has."""
+    no_ttl: _builtins.bool
+    """The key does not expire."""
+    namespace: _builtins.int
+    """Reserved; 0."""
+    @_builtins.property
+    def stamp(self) -> _types_pb2.SessionStamp:
+        """Makes the write exactly-once."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
+        no_ttl: _builtins.bool = ...,
+        namespace: _builtins.int = ...,
+        stamp: _types_pb2.SessionStamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "key", b"key", "namespace", b"namespace", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
+    _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expiry) -> _WhichOneofReturnType_expiry | None: ...
+
+Global___AppendRequest: _TypeAlias = AppendRequest  # noqa: Y015
+
+@_typing.final
+class AppendResponse(_message.Message):
+    """The answer to Append."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    length: _builtins.int
+    """Bytes of the whole value."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -419,15 +601,167 @@ class IncrementResponse(_message.Message):
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
-        value: _builtins.int = ...,
+        length: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "length", b"length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___IncrementResponse: _TypeAlias = IncrementResponse  # noqa: Y015
+Global___AppendResponse: _TypeAlias = AppendResponse  # noqa: Y015
+
+@_typing.final
+class TouchRequest(_message.Message):
+    """Gives a key another TTL, or none. Its value, version and revisions stay."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RETURN_PREVIOUS_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    KEEP_TTL_FIELD_NUMBER: _builtins.int
+    NO_TTL_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key."""
+    return_previous: _builtins.bool
+    """Return the key with its value."""
+    ttl_ms: _builtins.int
+    """The key expires after so many milliseconds, 1 to 100 years."""
+    sliding_ttl_ms: _builtins.int
+    """The same, counted from the last read: the key lives at least 0.9 of it after each."""
+    expire_at_ms: _builtins.int
+    """The key expires at this time, in milliseconds since 1970."""
+    keep_ttl: _builtins.bool
+    """The key keeps the TTL that it has."""
+    no_ttl: _builtins.bool
+    """The key does not expire."""
+    namespace: _builtins.int
+    """Reserved; 0."""
+    @_builtins.property
+    def stamp(self) -> _types_pb2.SessionStamp:
+        """Makes the write exactly-once."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        return_previous: _builtins.bool = ...,
+        ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        keep_ttl: _builtins.bool = ...,
+        no_ttl: _builtins.bool = ...,
+        namespace: _builtins.int = ...,
+        stamp: _types_pb2.SessionStamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "key", b"key", "namespace", b"namespace", "no_ttl", b"no_ttl", "return_previous", b"return_previous", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
+    _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expiry) -> _WhichOneofReturnType_expiry | None: ...
+
+Global___TouchRequest: _TypeAlias = TouchRequest  # noqa: Y015
+
+@_typing.final
+class TouchResponse(_message.Message):
+    """The answer to Touch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """Whether the key exists."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def previous(self) -> _types_pb2.KeyEntry:
+        """The key with the TTL that it had, if `return_previous` asked for it."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        found: _builtins.bool = ...,
+        previous: _types_pb2.KeyEntry | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "previous", b"previous"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "header", b"header", "previous", b"previous"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TouchResponse: _TypeAlias = TouchResponse  # noqa: Y015
+
+@_typing.final
+class TimeToLiveRequest(_message.Message):
+    """Reads one key without its value, and renews no sliding TTL."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key."""
+    namespace: _builtins.int
+    """Reserved; 0."""
+    consistency: _types_pb2.Consistency.ValueType
+    """How fresh the answer must be."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        namespace: _builtins.int = ...,
+        consistency: _types_pb2.Consistency.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "key", b"key", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimeToLiveRequest: _TypeAlias = TimeToLiveRequest  # noqa: Y015
+
+@_typing.final
+class TimeToLiveResponse(_message.Message):
+    """The answer to TimeToLive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader:
+        """Where the answer comes from."""
+
+    @_builtins.property
+    def entry(self) -> _types_pb2.KeyEntry:
+        """The key with its `ttl_ms`; unset if it is absent."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        entry: _types_pb2.KeyEntry | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimeToLiveResponse: _TypeAlias = TimeToLiveResponse  # noqa: Y015
 
 @_typing.final
 class ScanRequest(_message.Message):
@@ -737,6 +1071,9 @@ class Operation(_message.Message):
     COMPARE_AND_SWAP_FIELD_NUMBER: _builtins.int
     INCREMENT_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    APPEND_FIELD_NUMBER: _builtins.int
+    TOUCH_FIELD_NUMBER: _builtins.int
+    TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetRequest:
         """Reads a key."""
@@ -761,6 +1098,18 @@ class Operation(_message.Message):
     def transaction(self) -> Global___TransactionRequest:
         """Runs a transaction; not inside a transaction."""
 
+    @_builtins.property
+    def append(self) -> Global___AppendRequest:
+        """Adds bytes to a value."""
+
+    @_builtins.property
+    def touch(self) -> Global___TouchRequest:
+        """Changes a TTL."""
+
+    @_builtins.property
+    def time_to_live(self) -> Global___TimeToLiveRequest:
+        """Reads a TTL."""
+
     def __init__(
         self,
         *,
@@ -770,12 +1119,15 @@ class Operation(_message.Message):
         compare_and_swap: Global___CompareAndSwapRequest | None = ...,
         increment: Global___IncrementRequest | None = ...,
         transaction: Global___TransactionRequest | None = ...,
+        append: Global___AppendRequest | None = ...,
+        touch: Global___TouchRequest | None = ...,
+        time_to_live: Global___TimeToLiveRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compare_and_swap", b"compare_and_swap", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "put", b"put", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "compare_and_swap", b"compare_and_swap", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "put", b"put", "time_to_live", b"time_to_live", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compare_and_swap", b"compare_and_swap", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "put", b"put", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "compare_and_swap", b"compare_and_swap", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "put", b"put", "time_to_live", b"time_to_live", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "put", "delete", "compare_and_swap", "increment", "transaction"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "put", "delete", "compare_and_swap", "increment", "transaction", "append", "touch", "time_to_live"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -793,6 +1145,9 @@ class OperationResult(_message.Message):
     COMPARE_AND_SWAP_FIELD_NUMBER: _builtins.int
     INCREMENT_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    APPEND_FIELD_NUMBER: _builtins.int
+    TOUCH_FIELD_NUMBER: _builtins.int
+    TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> Global___GetResponse:
@@ -819,6 +1174,18 @@ class OperationResult(_message.Message):
         """Of a transaction."""
 
     @_builtins.property
+    def append(self) -> Global___AppendResponse:
+        """Of an append."""
+
+    @_builtins.property
+    def touch(self) -> Global___TouchResponse:
+        """Of a touch."""
+
+    @_builtins.property
+    def time_to_live(self) -> Global___TimeToLiveResponse:
+        """Of a question for a TTL."""
+
+    @_builtins.property
     def error(self) -> _types_pb2.ErrorDetail:
         """The operation failed; `definite` says whether it certainly had no effect."""
 
@@ -831,13 +1198,16 @@ class OperationResult(_message.Message):
         compare_and_swap: Global___CompareAndSwapResponse | None = ...,
         increment: Global___IncrementResponse | None = ...,
         transaction: Global___TransactionResponse | None = ...,
+        append: Global___AppendResponse | None = ...,
+        touch: Global___TouchResponse | None = ...,
+        time_to_live: Global___TimeToLiveResponse | None = ...,
         error: _types_pb2.ErrorDetail | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compare_and_swap", b"compare_and_swap", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "put", b"put", "result", b"result", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "compare_and_swap", b"compare_and_swap", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "put", b"put", "result", b"result", "time_to_live", b"time_to_live", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compare_and_swap", b"compare_and_swap", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "put", b"put", "result", b"result", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "compare_and_swap", b"compare_and_swap", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "put", b"put", "result", b"result", "time_to_live", b"time_to_live", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "compare_and_swap", "increment", "transaction", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "put", "delete", "compare_and_swap", "increment", "transaction", "append", "touch", "time_to_live", "error"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

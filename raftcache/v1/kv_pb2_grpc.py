@@ -61,6 +61,21 @@ class KvServiceStub(object):
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.IncrementRequest.SerializeToString,
                 response_deserializer=raftcache_dot_v1_dot_kv__pb2.IncrementResponse.FromString,
                 _registered_method=True)
+        self.Append = channel.unary_unary(
+                '/raftcache.v1.KvService/Append',
+                request_serializer=raftcache_dot_v1_dot_kv__pb2.AppendRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_kv__pb2.AppendResponse.FromString,
+                _registered_method=True)
+        self.Touch = channel.unary_unary(
+                '/raftcache.v1.KvService/Touch',
+                request_serializer=raftcache_dot_v1_dot_kv__pb2.TouchRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_kv__pb2.TouchResponse.FromString,
+                _registered_method=True)
+        self.TimeToLive = channel.unary_unary(
+                '/raftcache.v1.KvService/TimeToLive',
+                request_serializer=raftcache_dot_v1_dot_kv__pb2.TimeToLiveRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_kv__pb2.TimeToLiveResponse.FromString,
+                _registered_method=True)
         self.Scan = channel.unary_unary(
                 '/raftcache.v1.KvService/Scan',
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.ScanRequest.SerializeToString,
@@ -132,6 +147,27 @@ class KvServiceServicer(object):
 
     def Increment(self, request, context):
         """Adds to a number.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Append(self, request, context):
+        """Adds bytes to the end of a value.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Touch(self, request, context):
+        """Gives a key another TTL, or none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TimeToLive(self, request, context):
+        """Tells how long a key has left to live.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,6 +251,21 @@ def add_KvServiceServicer_to_server(servicer, server):
                     servicer.Increment,
                     request_deserializer=raftcache_dot_v1_dot_kv__pb2.IncrementRequest.FromString,
                     response_serializer=raftcache_dot_v1_dot_kv__pb2.IncrementResponse.SerializeToString,
+            ),
+            'Append': grpc.unary_unary_rpc_method_handler(
+                    servicer.Append,
+                    request_deserializer=raftcache_dot_v1_dot_kv__pb2.AppendRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_kv__pb2.AppendResponse.SerializeToString,
+            ),
+            'Touch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Touch,
+                    request_deserializer=raftcache_dot_v1_dot_kv__pb2.TouchRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_kv__pb2.TouchResponse.SerializeToString,
+            ),
+            'TimeToLive': grpc.unary_unary_rpc_method_handler(
+                    servicer.TimeToLive,
+                    request_deserializer=raftcache_dot_v1_dot_kv__pb2.TimeToLiveRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_kv__pb2.TimeToLiveResponse.SerializeToString,
             ),
             'Scan': grpc.unary_unary_rpc_method_handler(
                     servicer.Scan,
@@ -388,6 +439,87 @@ class KvService(object):
             '/raftcache.v1.KvService/Increment',
             raftcache_dot_v1_dot_kv__pb2.IncrementRequest.SerializeToString,
             raftcache_dot_v1_dot_kv__pb2.IncrementResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Append(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/Append',
+            raftcache_dot_v1_dot_kv__pb2.AppendRequest.SerializeToString,
+            raftcache_dot_v1_dot_kv__pb2.AppendResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Touch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/Touch',
+            raftcache_dot_v1_dot_kv__pb2.TouchRequest.SerializeToString,
+            raftcache_dot_v1_dot_kv__pb2.TouchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TimeToLive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/TimeToLive',
+            raftcache_dot_v1_dot_kv__pb2.TimeToLiveRequest.SerializeToString,
+            raftcache_dot_v1_dot_kv__pb2.TimeToLiveResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -16,7 +16,7 @@ Optional metadata:
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
 
-`ttl_ms`, `lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
+`lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc
@@ -60,6 +60,12 @@ class KvServiceStub:
     """Writes one key if its value is the expected one."""
     Increment: _grpc.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]
     """Adds to a number."""
+    Append: _grpc.UnaryUnaryMultiCallable[_kv_pb2.AppendRequest, _kv_pb2.AppendResponse]
+    """Adds bytes to the end of a value."""
+    Touch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]
+    """Gives a key another TTL, or none."""
+    TimeToLive: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]
+    """Tells how long a key has left to live."""
     Scan: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]
     """Reads one page of a range of keys, in key order."""
     Transaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]
@@ -94,6 +100,12 @@ class KvServiceAsyncStub(KvServiceStub):
     """Writes one key if its value is the expected one."""
     Increment: _aio.UnaryUnaryMultiCallable[_kv_pb2.IncrementRequest, _kv_pb2.IncrementResponse]  # type: ignore[assignment]
     """Adds to a number."""
+    Append: _aio.UnaryUnaryMultiCallable[_kv_pb2.AppendRequest, _kv_pb2.AppendResponse]  # type: ignore[assignment]
+    """Adds bytes to the end of a value."""
+    Touch: _aio.UnaryUnaryMultiCallable[_kv_pb2.TouchRequest, _kv_pb2.TouchResponse]  # type: ignore[assignment]
+    """Gives a key another TTL, or none."""
+    TimeToLive: _aio.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]  # type: ignore[assignment]
+    """Tells how long a key has left to live."""
     Scan: _aio.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]  # type: ignore[assignment]
     """Reads one page of a range of keys, in key order."""
     Transaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]  # type: ignore[assignment]
@@ -155,6 +167,30 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.IncrementResponse, _abc.Awaitable[_kv_pb2.IncrementResponse]]:
         """Adds to a number."""
+
+    @_abc_1.abstractmethod
+    def Append(
+        self,
+        request: _kv_pb2.AppendRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.AppendResponse, _abc.Awaitable[_kv_pb2.AppendResponse]]:
+        """Adds bytes to the end of a value."""
+
+    @_abc_1.abstractmethod
+    def Touch(
+        self,
+        request: _kv_pb2.TouchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.TouchResponse, _abc.Awaitable[_kv_pb2.TouchResponse]]:
+        """Gives a key another TTL, or none."""
+
+    @_abc_1.abstractmethod
+    def TimeToLive(
+        self,
+        request: _kv_pb2.TimeToLiveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.TimeToLiveResponse, _abc.Awaitable[_kv_pb2.TimeToLiveResponse]]:
+        """Tells how long a key has left to live."""
 
     @_abc_1.abstractmethod
     def Scan(

@@ -178,6 +178,8 @@ class KeyEntry(_message.Message):
     MOD_REVISION_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     EXPIRY_MS_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
@@ -191,7 +193,11 @@ class KeyEntry(_message.Message):
     lease: _builtins.int
     """Reserved for leases; 0 in this release."""
     expiry_ms: _builtins.int
-    """Reserved for expiry, milliseconds since the epoch; 0 in this release."""
+    """When the key expires, in the time of its shard; 0: never. Compare it with no wall clock: use `ttl_ms`."""
+    ttl_ms: _builtins.int
+    """Milliseconds that the key had left when it was read; 0: it does not expire."""
+    sliding_ttl_ms: _builtins.int
+    """The TTL that reads restore; 0: it is fixed."""
     def __init__(
         self,
         *,
@@ -202,10 +208,12 @@ class KeyEntry(_message.Message):
         mod_revision: _builtins.int = ...,
         lease: _builtins.int = ...,
         expiry_ms: _builtins.int = ...,
+        ttl_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "expiry_ms", b"expiry_ms", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "expiry_ms", b"expiry_ms", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "sliding_ttl_ms", b"sliding_ttl_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,11 +12,12 @@ NUMBERS = st.integers(1, 2**64 - 1)
 STAMPS = st.builds(SessionStamp, NUMBERS, NUMBERS, NUMBERS)
 KEYS = st.binary(min_size=1, max_size=200)
 VALUES = st.binary(max_size=300)
+TTLS = st.sampled_from([0, 0, 1, 60_000])
 SIZES = st.sampled_from([1, 1, 1, 2, 127, 128, 300])
 
 
-def message_of(key: bytes, value: bytes, stamp: SessionStamp | None) -> kv_pb2.PutRequest:
-    put = kv_pb2.PutRequest(key=key, value=value)
+def message_of(key: bytes, value: bytes, ttl_ms: int, stamp: SessionStamp | None) -> kv_pb2.PutRequest:
+    put = kv_pb2.PutRequest(key=key, value=value, ttl_ms=ttl_ms or None)
     if stamp is not None:
         sent = types_pb2.SessionStamp(session=stamp.session, sequence=stamp.sequence, first_unacked=stamp.first_unacked)
         put.stamp.CopyFrom(sent)
@@ -31,7 +32,8 @@ def batch_of(puts: list[kv_pb2.PutRequest]) -> bytes:
 @given(KEYS, VALUES, st.none() | STAMPS)
 def test_a_put_is_read_as_it_was_written(key: bytes, value: bytes, stamp: SessionStamp | None) -> None:
     """With and without a stamp, whatever its numbers."""
-    assert (key, value, stamp) == plain_put(message_of(key, value, stamp).SerializeToString())
+    for ttl_ms in (0, 60_000) if value else (0,):
+        assert (key, value, ttl_ms, stamp) == plain_put(message_of(key, value, ttl_ms, stamp).SerializeToString())
 
 
 @given(st.lists(st.tuples(SIZES, SIZES | st.just(0), st.binary(min_size=1, max_size=4)), min_size=1), st.data())
@@ -41,7 +43,7 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
     values = [(fill * value)[:value] for _, value, fill in sizes]
     stamps = data.draw(st.just([]) | st.lists(STAMPS, min_size=len(sizes), max_size=len(sizes)))
     puts = [
-        message_of(key, value, stamps[at] if stamps else None)
+        message_of(key, value, 0, stamps[at] if stamps else None)
         for at, (key, value) in enumerate(zip(keys, values, strict=True))
     ]
     found = plain_puts(batch_of(puts))
@@ -53,7 +55,7 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
     )
 
 
-@given(st.lists(st.builds(message_of, KEYS, VALUES, st.none() | STAMPS), min_size=1, max_size=4), st.data())
+@given(st.lists(st.builds(message_of, KEYS, VALUES, TTLS, st.none() | STAMPS), min_size=1, max_size=4), st.data())
 def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.DataObject) -> None:
     """Whatever is changed, cut or added: None, or what protobuf reads."""
     sent = bytearray(batch_of(puts))
@@ -70,14 +72,14 @@ def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.D
         operations = kv_pb2.BatchRequest.FromString(bytes(sent)).operations
         assert len(found.keys) == len(operations)
         for place, operation in enumerate(operations):
-            assert message_of(found.keys[place], found.values[place], found.stamp(place)) == operation.put
+            assert message_of(found.keys[place], found.values[place], found.ttl_ms, found.stamp(place)) == operation.put
     one = bytes(sent)[4:]
     put = plain_put(one)
     if put is not None:
         assert message_of(*put) == kv_pb2.PutRequest.FromString(one)
 
 
-@pytest.mark.parametrize("before", [b"", batch_of([message_of(b"k", b"", None)])])
+@pytest.mark.parametrize("before", [b"", batch_of([message_of(b"k", b"", 0, None)])])
 def test_a_batch_that_begins_with_any_byte_is_read_to_its_end(before: bytes) -> None:
     """One byte 0xff was once read as an endless number of empty puts, and the node hung."""
     for byte in range(256):

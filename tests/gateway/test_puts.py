@@ -31,7 +31,7 @@ def decorated(draw: st.DrawFn) -> kv_pb2.Operation:
     elif extra == 1:
         put.conditions.add(key=put.key, exists=draw(st.booleans()))
     elif extra == 2:
-        put.ttl_ms = 1
+        put.ttl_ms = 0
     elif extra == 3:
         put.lease = 1
     elif extra == 4:

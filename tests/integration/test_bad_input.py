@@ -73,7 +73,7 @@ BAD = {
         "INVALID_REQUEST",
         ("comparison", "77"),
     ),
-    "reserved field": ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=5), "INVALID_REQUEST", ("ttl_ms", "reserved")),
+    "TTL of 0": ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=0), "INVALID_REQUEST", ("TTL is 0", "Leave it out")),
     "reserved namespace": ("Get", kv_pb2.GetRequest(key=b"k", namespace=3), "INVALID_REQUEST", ("namespace 3",)),
     "too many operations": (
         "Batch",

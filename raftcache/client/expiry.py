@@ -1,0 +1,47 @@
+"""What callers may give for the TTL of a key, and how it stands in a request."""
+
+import math
+from datetime import datetime, timedelta
+from numbers import Real
+from typing import Any, Final, TypeAlias
+
+from raftcache.errors import InvalidRequest
+
+Duration: TypeAlias = float | timedelta
+"""A number counts seconds."""
+Ttl: TypeAlias = float | timedelta | datetime
+"""A duration, or the time at which the key expires; `math.inf`: never."""
+
+SECONDS_MAX: Final = 100 * 365 * 86_400
+"""As on the server."""
+
+
+def milliseconds(name: str, duration: Duration) -> int:
+    """A positive duration, rounded up. Raises: `InvalidRequest`."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= SECONDS_MAX:
+        return max(1, math.ceil(round(float(seconds) * 1000, 3)))
+    raise InvalidRequest(
+        f"{name} is a timedelta or a number of seconds, more than 0 and at most 100 years, and not {duration!r}",
+        metadata={"field": name},
+    )
+
+
+def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool = False) -> None:
+    """Sets the `expiry` of a request. Raises: `InvalidRequest`."""
+    if keep_ttl and (sliding or ttl is not None):
+        raise InvalidRequest("keep_ttl keeps the TTL that the key has: give no other", metadata={"field": "keep_ttl"})
+    if sliding:
+        if ttl is None or isinstance(ttl, datetime):
+            raise InvalidRequest("sliding needs a duration as its ttl", metadata={"field": "sliding"})
+        message.sliding_ttl_ms = milliseconds("ttl", ttl)
+    elif keep_ttl:
+        message.keep_ttl = True
+    elif isinstance(ttl, datetime):
+        if ttl.utcoffset() is None:
+            raise InvalidRequest(f"ttl {ttl} has no time zone: add one, as in tzinfo=UTC", metadata={"field": "ttl"})
+        message.expire_at_ms = max(1, math.ceil(ttl.timestamp() * 1000))
+    elif ttl == math.inf:
+        message.no_ttl = True
+    elif ttl is not None:
+        message.ttl_ms = milliseconds("ttl", ttl)
