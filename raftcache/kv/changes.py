@@ -1,6 +1,6 @@
 """What the log changed, key by key: for whoever follows a shard's state, such as an index, a watcher or an export.
 
-    machine.subscribe(on_changes)  ──►  on_changes(index, [Change, Change, ...])
+    machine.subscribe(on_changes)  ──►  on_changes(index, Changes)
 
 What a subscriber may rely on:
 - it is called once for each applied entry that changed keys, after the whole entry is applied, in the order of the log;
@@ -14,7 +14,7 @@ A subscriber may read the machine. It must not write, alter the list, or raise: 
 Without subscribers nothing is collected.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 
@@ -56,5 +56,55 @@ class Change:
         return None if self.new is None else decode_record(data_prefix(self.namespace) + self.key, self.new)
 
 
-Subscriber = Callable[[Index, list[Change]], None]
+class Changes:
+    """A list of changes, as one column for each field of `Change`.
+
+    Every put adds to one, so it makes no object that the garbage collector tracks. Read the columns where speed counts, else iterate.
+    """
+
+    def __init__(self) -> None:
+        self.kinds: list[ChangeKind] = []
+        self.namespaces: list[int] = []
+        self.keys: list[bytes] = []
+        self.revisions: list[Revision] = []
+        self.olds: list[bytes | None] = []
+        self.news: list[bytes | None] = []
+        self.data_bytes = 0
+        """Of all keys and records."""
+
+    def add(
+        self, kind: ChangeKind, namespace: int, key: bytes, revision: Revision, old: bytes | None, new: bytes | None
+    ) -> None:
+        """Appends one change."""
+        self.kinds.append(kind)
+        self.namespaces.append(namespace)
+        self.keys.append(key)
+        self.revisions.append(revision)
+        self.olds.append(old)
+        self.news.append(new)
+        self.data_bytes += len(key) + (0 if old is None else len(old)) + (0 if new is None else len(new))
+
+    def extend(self, later: "Changes") -> None:
+        """Appends all of `later`."""
+        self.kinds.extend(later.kinds)
+        self.namespaces.extend(later.namespaces)
+        self.keys.extend(later.keys)
+        self.revisions.extend(later.revisions)
+        self.olds.extend(later.olds)
+        self.news.extend(later.news)
+        self.data_bytes += later.data_bytes
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __getitem__(self, at: int) -> Change:
+        return Change(
+            self.kinds[at], self.namespaces[at], self.keys[at], self.revisions[at], self.olds[at], self.news[at]
+        )
+
+    def __iter__(self) -> Iterator[Change]:
+        return iter([self[at] for at in range(len(self.keys))])
+
+
+Subscriber = Callable[[Index, Changes], None]
 """Takes the changes of the entry at an index."""

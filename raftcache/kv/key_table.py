@@ -15,7 +15,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.ids import Revision, Slot
-from raftcache.kv.changes import Change, ChangeKind
+from raftcache.kv.changes import ChangeKind, Changes
 from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.fingerprints import Fingerprints
 from raftcache.kv.layout import (
@@ -75,7 +75,7 @@ class KeyTable:
         """One byte per slot: 1 where the shard owns it."""
         self.has_foreign = False
         """Whether there are records in slots that the shard does not own, which scans must skip."""
-        self.changes: list[Change] | None = None
+        self.changes: Changes | None = None
         """Those of the entry that is being applied; None while nobody wants them."""
 
     def own(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
@@ -249,7 +249,7 @@ class KeyTable:
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
         if self.changes is not None:
-            self.changes.append(Change(kind, namespace, key, self.revision, old, new))
+            self.changes.add(kind, namespace, key, self.revision, old, new)
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
         order = self.expiries.of(namespace)

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 
 from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, WrongShard
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
-from raftcache.kv.changes import Subscriber
+from raftcache.kv.changes import Changes, Subscriber
 from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.expiry_index import ExpiryIndex
@@ -328,7 +328,7 @@ class Machine:
         """From the next entry on, `subscriber` is told what each entry changed: see `changes.py`."""
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
-            self._keys.changes = []
+            self._keys.changes = Changes()
 
     # --- Storing ---
 
@@ -491,8 +491,8 @@ class Machine:
         self.applied_term = term
         self._halted = False
         changes = self._keys.changes
-        if changes:
-            self._keys.changes = []
+        if changes is not None and changes.keys:
+            self._keys.changes = Changes()
             for subscriber in self._subscribers:
                 subscriber(index, changes)
 

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index
-from raftcache.kv.changes import Change
+from raftcache.kv.changes import Changes
 from raftcache.kv.layout import DEFAULT_PREFIX
 from raftcache.kv.limits import TRANSACTION_OPERATIONS_CEILING
 from raftcache.kv.operations import (
@@ -26,10 +26,10 @@ class Followed(Shard):
 
     def __init__(self) -> None:
         super().__init__()
-        self.told: list[tuple[int, list[Change]]] = []
+        self.told: list[tuple[int, Changes]] = []
         self.machine.subscribe(self._take)
 
-    def _take(self, index: Index, changes: list[Change]) -> None:
+    def _take(self, index: Index, changes: Changes) -> None:
         assert index == self.machine.applied_index, "the entry is applied whole"
         self.told.append((index, changes))
 

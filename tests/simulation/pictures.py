@@ -5,7 +5,7 @@ saying so, and one that says so wrongly: whatever follows a shard's state by its
 from __future__ import annotations
 
 from raftcache.ids import Index
-from raftcache.kv.changes import Change
+from raftcache.kv.changes import Changes
 from raftcache.kv.layout import TABLE_DATA, data_prefix, decode_record, table_end
 from raftcache.kv.machine import Machine
 
@@ -21,7 +21,7 @@ class Picture:
         self._problem = ""
         machine.subscribe(self._take)
 
-    def _take(self, index: Index, changes: list[Change]) -> None:
+    def _take(self, index: Index, changes: Changes) -> None:
         revisions = [change.revision for change in changes]
         if index <= self._index or index != self.machine.applied_index or revisions != sorted(revisions):
             self._problem = f"changes of {index} at revisions {revisions}, after {self._index}"
