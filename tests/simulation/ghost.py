@@ -111,6 +111,8 @@ class Ghost:
         self._looks = 0
         self._turn = 0
         """The node whose platter is read next, while it runs."""
+        self.clocks_ms: dict[ShardId, int] = {}
+        """The latest shard time that any replica has applied."""
         self.tally: dict[str, int] = {}
         """How often what happened: events of engines, faults, checks."""
 
@@ -228,6 +230,7 @@ class Ghost:
         machine = replica.machine
         if machine is not None and log.applied != seen.applied and machine.applied_index == log.applied:
             # Raft §5.4.3, State Machine Safety: at an equal index equal states.
+            self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
             state = (machine.state_hash, machine.revision, machine.clock_ms, machine.session_count)
             if ghost.states.setdefault(log.applied, state) != state:
                 self._fail(

@@ -82,6 +82,8 @@ class WorldObserver(NoObserver):
     def event(self, name: str, **fields: object) -> None:
         world = self._node.world
         world.ghost.count(name)
+        if name == "shard_time_resumed":
+            world.outages.append((world.now_ns, fields["shard"], fields["passed_ms"]))  # type: ignore[arg-type]
         if name == "replies_lost":
             # The router goes on when a front raises; here it is one of our clients, and that is a finding.
             world.fail("exception", f"node {self._node.node}: {fields}")

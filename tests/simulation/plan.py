@@ -126,6 +126,8 @@ class Plan:
     """How much faster or slower than the world's some nodes' clocks run."""
     births_ms: tuple[int, ...] = ()
     """When new shards are added."""
+    features: tuple[str, ...] | None = None
+    """Names in `features.FEATURES`; None: the seed decides."""
     feature_level: int = NEWEST
     """At the beginning. Some clusters still write what the last release reads."""
     upgrade_ms: int = 0

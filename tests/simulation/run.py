@@ -12,6 +12,7 @@ from tests.simulation.clients import Client, StaleReader
 from tests.simulation.convergence import miscounted, not_converged, run_until
 from tests.simulation.counters import Counter
 from tests.simulation.faults import inject
+from tests.simulation.features import features_of
 from tests.simulation.history import violations
 from tests.simulation.lanes import Lanes
 from tests.simulation.liveness import heal_a_majority
@@ -101,16 +102,21 @@ class _Actors:
         self.counters = [Counter(world, number) for number in range(world.plan.counters)]
         self.pipelines = [Pipeline(world, number) for number in range(world.plan.pipelines)]
         self.stale_reader = StaleReader(world)
+        self.features = [kind(world) for kind in features_of(world.plan)]
         self.operator = Operator(world)
 
     def start(self) -> None:
-        for client in (*self.clients, *self.counters, *self.pipelines, self.stale_reader):
+        for client in (*self.clients, *self.counters, *self.pipelines, self.stale_reader, *self.features):
             client.start()
         self.operator.start()
 
     def stop(self) -> None:
-        for client in (*self.clients, *self.counters, *self.pipelines, self.stale_reader):
+        for client in (*self.clients, *self.counters, *self.pipelines, self.stale_reader, *self.features):
             client.stopped = True
+
+    def unfinished(self) -> list[str]:
+        """What the cluster has still to do."""
+        return not_converged(self.world) or [each for feature in self.features for each in feature.unfinished()]
 
     def miscounted(self) -> list[str]:
         """What the clients under sessions were answered, and what is there."""
@@ -135,9 +141,9 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     else:
         world.run_until(world.now_ns + MOMENT_MS * MS)
     actors.stop()
-    verdict.level_ms = run_until(world, lambda: not not_converged(world) and not actors.miscounted(), bound_ms=HEAL_MS)
+    verdict.level_ms = run_until(world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=HEAL_MS)
     if verdict.level_ms < 0 and not world.problems:
-        left = not_converged(world)
+        left = actors.unfinished()
         if left:
             world.fail("convergence", "; ".join(left))
     for kind, found in (

@@ -82,6 +82,8 @@ class World:
         """For so long the next leader that sends a change of membership will be alone; 0: it will not be."""
         self.alone_with_learner_ms = 0
         """For so long the next leader that has a learner will hear nobody else; 0: it will."""
+        self.outages: list[tuple[int, ShardId, int]] = []
+        """When the time of which shard went on by the wall clocks, and by how many milliseconds."""
         self.ends = False
         """Everything heals, also what is degraded for good."""
         self.leader_back_ns = 0

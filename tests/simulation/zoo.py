@@ -25,12 +25,14 @@ from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
 from raftcache.kv.sessions import Session, Sessions
+from raftcache.node import reads as node_reads
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.reads import Reads
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
 from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
+from raftcache.node.timekeeping import Poll, Timekeeping
 from raftcache.raft import configuration, core
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft
@@ -354,6 +356,28 @@ def learner_confirms_reads(patch: Patches) -> None:
                 self._answer_read(read.origin, read.context, done.index)
 
     patch.set(Raft, "_confirm_reads", confirm_reads)
+
+
+# --- Expiry -------------------------------------------------------------------------------------------------------------
+
+
+@_bug("a new leader takes its wall clock for the shard's time", "Redis: a replica with a fast clock is promoted")
+def time_by_wall_clock(patch: Patches) -> None:
+    def settle(self: Timekeeping, replica: Replica, poll: Poll, now_ns: int) -> None:
+        original(self, replica, poll, now_ns)
+        replica.time.settle(max(replica.time.now_ms(now_ns), self._clock.wall_ms()), now_ns, poll.term)
+
+    original = patch.set(Timekeeping, "_settle", settle)
+
+
+@_bug("a leader hides keys by its own estimate of the time", "the next leader brings them back")
+def expired_by_estimate(patch: Patches) -> None:
+    patch.set(Machine, "hid_early", False)
+
+
+@_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated")
+def renewal_not_logged(patch: Patches) -> None:
+    patch.set(node_reads, "needs_renewal", lambda entry: False)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------

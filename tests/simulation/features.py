@@ -1,0 +1,30 @@
+"""The features of the cache that seeds use beside plain keys. Each seed has some of them."""
+
+import random
+from dataclasses import replace
+
+from raftcache.feature_level import NEWEST
+from tests.simulation.expiring import Expiring
+from tests.simulation.feature import Feature
+from tests.simulation.plan import Plan, draw_plan
+
+FEATURES: dict[str, type[Feature]] = {
+    "ttl": Expiring,
+}
+FIRST_SEED = 1040
+"""Lower seeds have none, so that the tests which name them stay short."""
+SHARE = 0.4
+
+
+def features_of(plan: Plan) -> list[type[Feature]]:
+    """Each is drawn by itself: a new one leaves the others as they were."""
+    if plan.features is not None:
+        return [FEATURES[name] for name in plan.features]
+    drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]
+    return drawn if plan.seed >= FIRST_SEED else []
+
+
+def plan_with(seed: int, *features: str) -> Plan:
+    """The seed's plan with exactly these features, and few other clients."""
+    plan = draw_plan(seed)
+    return replace(plan, features=features, feature_level=NEWEST, upgrade_ms=0, clients=1, counters=0, pipelines=0)
