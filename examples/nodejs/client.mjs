@@ -9,46 +9,14 @@
 
 import { parseArgs } from "node:util";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
-
-import grpc from "@grpc/grpc-js";
-import protoLoader from "@grpc/proto-loader";
 
 import { describe } from "./errors.mjs";
+import { call, connect } from "./kv.mjs";
 
-const PROTO = fileURLToPath(new URL("../../proto", import.meta.url));
-// 64-bit numbers as strings: revisions and ids outgrow the integers that a double can hold.
-const definition = protoLoader.loadSync("raftcache/v1/kv.proto", {
-  includeDirs: [PROTO],
-  keepCase: true,
-  longs: String,
-  enums: String,
-  oneofs: true,
-});
-const { KvService } = grpc.loadPackageDefinition(definition).raftcache.v1;
-
-const DEADLINE_MS = 5_000;
 const ATTEMPT_PAUSE_MS = 50;
 
 const print = (facts) => process.stdout.write(`${JSON.stringify(facts)}\n`);
 const text = (bytes) => Buffer.from(bytes).toString("utf8");
-
-function connect(address) {
-  return new KvService(address, grpc.credentials.createInsecure(), {
-    // Long enough for proxies, and above the server's minimum of 5 s.
-    "grpc.keepalive_time_ms": 20_000,
-    "grpc.keepalive_timeout_ms": 5_000,
-    "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.max_reconnect_backoff_ms": 1_000,
-  });
-}
-
-/** Calls a unary method; rejects with grpc-js's error. */
-function call(client, method, request) {
-  return new Promise((resolve, reject) => {
-    client[method](request, { deadline: Date.now() + DEADLINE_MS }, (error, reply) => (error ? reject(error) : resolve(reply)));
-  });
-}
 
 async function put(client, key, value) {
   const reply = await call(client, "Put", { key: Buffer.from(key), value: Buffer.from(value) });

@@ -1,4 +1,4 @@
-"""`raftcache get put del cas incr`: keys, as a person or a script reads and writes them.
+"""`raftcache get put del cas incr append`: keys, as a person or a script reads and writes them.
 
 Rules of this file:
 - what comes in is stored byte by byte, what goes out to a pipe is exactly what is stored;
@@ -23,6 +23,7 @@ from raftcache.cli.options import (
     Target,
     TextCommand,
     complete_key,
+    duration,
     key_option,
     no_more,
     read_file,
@@ -32,10 +33,12 @@ from raftcache.cli.options import (
     text_bytes,
 )
 from raftcache.cli.output import JSON, Document, bytes_document, note, output_option, printable, write_json, write_value
+from raftcache.cli.ttl_options import ttl_options, ttl_value
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
     from raftcache.client import CasResult, Client, Entry, PutResult
+    from raftcache.client.expiry import Ttl
     from raftcache.client.options import Consistency
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -149,6 +152,7 @@ def entry_document(entry: "Entry | None") -> Document | None:
         "version": str(entry.version),
         "revision": str(entry.revision),
         "create_revision": str(entry.create_revision),
+        **({"ttl_seconds": entry.ttl} if math.isfinite(entry.ttl) else {}),
     }
 
 
@@ -158,10 +162,26 @@ def entry_document(entry: "Entry | None") -> Document | None:
 @click.command(cls=TextCommand)
 @click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
 @key_option
+@click.option(
+    "--max-age", type=duration, metavar="DURATION", help="Any replica may answer that is at most so far behind."
+)
+@click.option("--set", "new", metavar="VALUE", help="Replace the value, atomically with the read.")
+@click.option("--touch", type=ttl_value, metavar="TTL", help="Give the key this TTL, atomically with the read.")
+@click.option("--delete", "deletes", is_flag=True, help="Delete the key, atomically with the read.")
 @consistency_option
 @target_options
 @output_option
-def get(words: tuple[str, ...], key_b64: bytes | None, consistency: "Consistency", target: Target, output: str) -> None:
+def get(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    max_age: float | None,
+    new: str | None,
+    touch: "Ttl | None",
+    deletes: bool,
+    consistency: "Consistency",
+    target: Target,
+    output: str,
+) -> None:
     """Read keys. Exit code 3: a key does not exist.
 
     A pipe or a file gets exactly the stored bytes, a terminal gets text. Several keys are shown like the output of `scan`, in JSON
@@ -176,10 +196,20 @@ def get(words: tuple[str, ...], key_b64: bytes | None, consistency: "Consistency
     from raftcache.cli.failures import reported
 
     keys = take_keys(words, key_b64)
+    writes = sum((new is not None, touch is not None, deletes))
+    if max_age is not None:
+        consistency = "stale"
+    if writes + (consistency == "stale") > 1:
+        raise click.UsageError("--set, --touch, --delete and a stale read exclude each other")
     missing = []
-    with reported(writes=False), open_client(target, consistency) as client:
+    with reported(writes=bool(writes)), open_client(target, consistency) as client:
         for key in keys:
-            entry = client.get(key)
+            if new is not None:
+                entry = client.get_and_set(key, text_bytes(new))
+            elif touch is not None:
+                entry = client.get_and_touch(key, touch)
+            else:
+                entry = client.get_and_delete(key) if deletes else client.get(key, max_age=max_age)
             if entry is None:
                 missing.append(key)
             if output == JSON:
@@ -211,6 +241,7 @@ def not_found(keys: list[bytes]) -> Failure:
 @click.argument("words", metavar="KEY [VALUE]", nargs=-1, shell_complete=complete_key)
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
+@ttl_options(replaces=True)
 @condition_options
 @target_options
 @output_option
@@ -218,6 +249,7 @@ def put(
     words: tuple[str, ...],
     key_b64: bytes | None,
     file: Path | None,
+    expiry: dict[str, Any],
     conditions: dict[str, Any],
     target: Target,
     output: str,
@@ -229,6 +261,7 @@ def put(
     \b
     raftcache put greeting hello
     raftcache put photo --file photo.jpg
+    raftcache put session:7 ada --ttl 30m
     date | raftcache put now
     raftcache put lock me --if-absent            exit code 6 if the key exists
     raftcache put config new --if-version 3      only if nobody changed it
@@ -237,7 +270,7 @@ def put(
     left = list(words)
     key = take_key(left, key_b64)
     value = take_value(left, file)
-    write_key("put", key, target, output, lambda client: client.put(key, value, **conditions))
+    write_key("put", key, target, output, lambda client: client.put(key, value, **expiry, **conditions))
 
 
 def write_key(
@@ -349,6 +382,7 @@ def delete(
 @click.option("--if-absent", is_flag=True, help="Write only if the key does not exist; leave EXPECTED out.")
 @click.option("--expected-file", type=click.Path(path_type=Path), help="Read EXPECTED from this file.")
 @click.option("--file", type=click.Path(path_type=Path), help="Read NEW from this file; - is standard input.")
+@ttl_options(replaces=True)
 @target_options
 @output_option
 def cas(
@@ -357,6 +391,7 @@ def cas(
     if_absent: bool,
     expected_file: Path | None,
     file: Path | None,
+    expiry: dict[str, Any],
     target: Target,
     output: str,
 ) -> None:
@@ -382,7 +417,7 @@ def cas(
             raise click.UsageError("Missing argument 'EXPECTED'; --if-absent expects that there is no such key.")
         expected = text_bytes(left.pop(0))
     value = take_value(left, file)
-    write_key("cas", key, target, output, lambda client: client.cas(key, expected, value))
+    write_key("cas", key, target, output, lambda client: client.cas(key, expected, value, **expiry))
 
 
 # A negative number is no option. What else is unknown and begins with a dash is refused by `whole_number`.
@@ -397,9 +432,21 @@ def cas(
     show_default=True,
     help="The number that an absent key counts as.",
 )
+@click.option("--min", "minimum", type=whole_number, metavar="N", help="Exit code 6 instead of a lower sum.")
+@click.option("--max", "maximum", type=whole_number, metavar="N", help="Exit code 6 instead of a higher sum.")
+@ttl_options(replaces=False)
 @target_options
 @output_option
-def incr(words: tuple[str, ...], key_b64: bytes | None, initial: int, target: Target, output: str) -> None:
+def incr(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    initial: int,
+    minimum: int | None,
+    maximum: int | None,
+    expiry: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
     """Add to a number.
 
     Add BY (default 1) to the number at KEY, and print the sum. Numbers are signed, of 64 bits, and stored as decimal text. Retries never
@@ -409,16 +456,56 @@ def incr(words: tuple[str, ...], key_b64: bytes | None, initial: int, target: Ta
     raftcache incr visits
     raftcache incr stock -5
     raftcache incr stock 10 --initial 100
+    raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
     """
     from raftcache.cli.failures import reported
+    from raftcache.client.errors import ConditionFailed
 
     left = list(words)
     key = take_key(left, key_b64)
     by = whole_number(left.pop(0)) if left else 1
     no_more(left)
     with reported(writes=True), open_client(target) as client:
-        number = client.incr(key, by, initial=initial)
+        try:
+            number = client.incr(key, by, initial=initial, minimum=minimum, maximum=maximum, **expiry)
+        except ConditionFailed as error:
+            raise _refused("number", key, error.current, output) from error
     if output == JSON:
         write_json("number", {"key": bytes_document(key), "value": str(number)})
     else:
         click.echo(str(number))
+
+
+@click.command(cls=TextCommand)
+@click.argument("words", metavar="KEY [VALUE]", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option("--file", type=click.Path(path_type=Path), help="Read VALUE from this file; - is standard input.")
+@ttl_options(replaces=False)
+@target_options
+@output_option
+def append(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    file: Path | None,
+    expiry: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
+    """Add bytes to the end of a value.
+
+    Prints the new length. An absent key is created. Without VALUE and --file, the bytes are standard input.
+
+    \b
+    raftcache append trail:ada /home --ttl 1d
+    """
+    from raftcache.cli.failures import reported
+
+    left = list(words)
+    key = take_key(left, key_b64)
+    value = take_value(left, file)
+    with reported(writes=True), open_client(target) as client:
+        length = client.append(key, value, **expiry)
+    if output == JSON:
+        write_json("append", {"key": bytes_document(key), "length": length})
+    else:
+        click.echo(str(length))

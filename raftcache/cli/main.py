@@ -38,6 +38,10 @@ COMMANDS: Table = {
         "scan": ("raftcache.cli.scan:scan", "List keys and values, in key order."),
         "cas": ("raftcache.cli.data:cas", "Replace a value if it is the expected one."),
         "incr": ("raftcache.cli.data:incr", "Add to a number."),
+        "append": ("raftcache.cli.data:append", "Add bytes to the end of a value."),
+        "ttl": ("raftcache.cli.ttl:ttl", "Show how long a key has left to live."),
+        "touch": ("raftcache.cli.ttl:touch", "Give a key another TTL."),
+        "persist": ("raftcache.cli.ttl:persist", "Remove the TTL of a key."),
         "shell": ("raftcache.cli.shell:shell", "Run many commands in one process, with history and completion."),
         "txn": ("raftcache.cli.transaction:txn", "Run a transaction: compare, then write, atomically."),
     },
@@ -60,11 +64,12 @@ COMMANDS: Table = {
 """Heading -> command -> where it is, and what it does."""
 
 MEANT: dict[str, str] = {
-    **dict.fromkeys(("set", "write", "store", "setnx"), "put"),
-    **dict.fromkeys(("read", "mget", "fetch", "show"), "get"),
+    **dict.fromkeys(("set", "write", "store", "setnx", "setex"), "put"),
+    **dict.fromkeys(("read", "mget", "getset", "getdel", "getex", "fetch", "show"), "get"),
     **dict.fromkeys(("delete", "remove", "rm", "unset"), "del"),
     **dict.fromkeys(("list", "ls", "keys", "count", "range"), "scan"),
     **dict.fromkeys(("add", "incrby", "increment", "decr"), "incr"),
+    **dict.fromkeys(("expire", "pexpire", "expireat"), "touch"),
     **dict.fromkeys(("transaction", "multi"), "txn"),
     **dict.fromkeys(("health", "info", "ping"), "status"),
     **dict.fromkeys(("nodes", "member", "members", "join"), "node"),

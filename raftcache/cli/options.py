@@ -37,16 +37,21 @@ COMPLETION_SECONDS = 1.0
 """Whoever presses TAB does not wait for longer."""
 COMPLETIONS_MAX = 50
 DURATION_SECONDS_MAX = 24 * 3600.0
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
-_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|)")
+_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
+_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
+
+
+def seconds_of(text: str) -> float:
+    """Of a number with a unit of time; 0 where it is none."""
+    match = _DURATION.fullmatch(text.strip())
+    return float(match[1]) * _UNITS[match[2]] if match else 0.0
 
 
 def duration(value: str | float) -> float:
     """`500ms`, `10s`, `2m`, as seconds. Raises: `BadParameter`."""
     if isinstance(value, float):
         return value
-    match = _DURATION.fullmatch(value.strip())
-    seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
+    seconds = seconds_of(value)
     if not 0 < seconds <= DURATION_SECONDS_MAX:
         raise click.BadParameter(f"{value!r} is not a duration; write 500ms, 10s or 2m (more than 0, at most 24h)")
     return seconds

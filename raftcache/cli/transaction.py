@@ -14,6 +14,7 @@ import base64
 import binascii
 import difflib
 import json
+import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,7 @@ import click
 from raftcache.cli.exits import Exit, Failure
 from raftcache.cli.options import Target, read_file, target_options
 from raftcache.cli.output import JSON, Document, note, output_option, printable, write_json
+from raftcache.cli.ttl_options import ttl_value
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
@@ -47,9 +49,13 @@ class Form(NamedTuple):
 
 FORMS = {
     "get": Form("get", ("key",)),
-    "put": Form("put", ("key", "value")),
+    "put": Form("put", ("key", "value"), ("ttl", "sliding", "keep_ttl")),
     "del": Form("delete", ("key",)),
-    "incr": Form("incr", ("key",), ("by", "initial")),
+    "incr": Form("incr", ("key",), ("by", "initial", "ttl", "sliding")),
+    "append": Form("append", ("key", "value"), ("ttl", "sliding")),
+    "ttl": Form("ttl", ("key",)),
+    "touch": Form("touch", ("key", "ttl"), ("sliding",)),
+    "persist": Form("persist", ("key",)),
 }
 PARAMETERS = {"by": "delta"}
 """Fields that the function calls something else."""
@@ -80,6 +86,7 @@ def txn(file: Path | None, target: Target, output: str) -> None:
       "revision": N               "create_revision": N
     and may have "compare": "==" (not given), "!=", ">" or "<".
     A key or value is TEXT, {"text": TEXT} or {"b64": BASE64}.
+    More operations: append, ttl, touch, persist. Writes take "ttl": "10m".
 
     \b
     raftcache txn rename.json
@@ -146,9 +153,7 @@ def _condition(item: Any, where: str) -> "Condition":
         _wrong(f"{where}.compare", f"{json.dumps(comparison)} is not one of {', '.join(COMPARISONS)}")
     operand: bool | int | bytes
     if name == "exists":
-        operand = fields[name]
-        if not isinstance(operand, bool):
-            _wrong(f"{where}.exists", "is not true or false")
+        operand = _flag(fields[name], f"{where}.exists")
         if "compare" in fields:
             _wrong(f"{where}.compare", "has no meaning beside exists")
     elif name == "value":
@@ -170,7 +175,7 @@ def _operation(item: Any, where: str) -> "Operation[Any]":
     if form is None:
         _wrong(where, f"is not an operation; there are {', '.join(FORMS)}{_near(name, tuple(FORMS))}")
     fields = _fields(body, where, required=form.required, optional=form.optional)
-    readers = {"key": _key, "value": _bytes}  # all others are numbers
+    readers = {"key": _key, "value": _bytes, "ttl": _ttl, "sliding": _flag, "keep_ttl": _flag}  # all others are numbers
     arguments = {
         PARAMETERS.get(field, field): readers.get(field, _number)(value, f"{where}.{field}")
         for field, value in fields.items()
@@ -222,6 +227,19 @@ def _bytes(value: Any, where: str) -> bytes:
         _wrong(where, "is not text")
 
 
+def _flag(value: Any, where: str) -> bool:
+    if not isinstance(value, bool):
+        _wrong(where, "is not true or false")
+    return value
+
+
+def _ttl(value: Any, where: str) -> object:
+    try:
+        return ttl_value(str(value))
+    except click.BadParameter as error:
+        _wrong(where, error.message)
+
+
 def _number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_MAX) -> int:
     if isinstance(value, str) and value.removeprefix("-").isascii() and value.removeprefix("-").isdigit():
         # Python refuses to read thousands of digits, which are out of range anyway.
@@ -261,6 +279,12 @@ def _result(operation: "Operation[Any]", value: Any) -> Document:
         return {"del": {"deleted": value.deleted}}
     if operation.kind is ops.INCR:
         return {"incr": {"value": str(value)}}
+    if operation.kind is ops.APPEND:
+        return {"append": {"length": value}}
+    if operation.kind is ops.TOUCH:
+        return {"touch": {"found": value}}
+    if operation.kind is ops.TTL:
+        return {"ttl": {"found": value is not None, "ttl_seconds": None if value == math.inf else value}}
     return {operation.kind.field: {}}
 
 
@@ -274,6 +298,10 @@ def _line(result: Document) -> str:
             return f"del   {'deleted' if body['deleted'] else '(no such key)'}"
         case "incr":
             return f"incr  {body['value']}"
+        case "ttl" | "touch" if not body["found"]:
+            return f"{name:<5} (no such key)"
+        case "ttl":
+            return f"ttl   {body['ttl_seconds'] or 'never'}"
         case _:
             return f"{name:<5} ok"
 

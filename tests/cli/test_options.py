@@ -25,7 +25,7 @@ def test_a_duration_has_a_unit_or_is_seconds(text: str, seconds: float) -> None:
     assert seconds == duration(text)
 
 
-@pytest.mark.parametrize("text", ["0", "", "-1s", "10 s", "25h", "1d", "nan", "1e3"])
+@pytest.mark.parametrize("text", ["0", "", "-1s", "10 s", "25h", "2d", "nan", "1e3"])
 def test_what_is_no_duration_is_refused(text: str) -> None:
     """With the forms that there are."""
     with pytest.raises(click.BadParameter, match="write 500ms"):

@@ -1,6 +1,6 @@
 """The documents' commands and programs, run from top to bottom as they stand there.
 
-Blocks marked `sh` run in bash, in one directory for each page; `python` blocks that follow each other are one program. Only the ports
+Blocks marked `sh` run in bash, in one directory for each page; `python` or `js` blocks that follow each other are one program. Only the ports
 differ, because 7400 may be taken on a machine that runs tests, and installing is left out.
 """
 
@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.exits import Exit
+from tests.support.nodejs import NODE, installed_example
 from tests.support.ports import free_port
 
 TOP = Path(__file__).parents[2]
@@ -26,10 +27,11 @@ PAGES = (
     "docs/using/quick-start.md",
     "docs/using/python.md",
     "docs/using/recipes.md",
+    "docs/using/expiry.md",
     "docs/operating/install.md",
     "docs/operating/nodes.md",
 )
-BLOCK = re.compile(r"^```(sh|python)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(r"^```(sh|python|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PORTS = 50
 """The pages use 7400 to 7449."""
 PATIENT = f"""
@@ -63,6 +65,11 @@ class Reader:
             code = re.sub(r"^sudo .*$", "", code, flags=re.MULTILINE)
             code = re.sub(r"raftcache dev --detach", f"raftcache dev --detach --base-port {self._base}", code)
             return self._run("bash", "-c", PATIENT + code)
+        if language == "js":
+            if NODE is None:
+                pytest.skip("node is not installed: the rest of the page is not tested")
+            code = code.replace('from "./', f'from "{installed_example(self._directory)}/')
+            return self._run(NODE, "--input-type=module", "--eval", code)
         return self._run(sys.executable, "-c", code)
 
     def _run(self, *command: str) -> str:
@@ -114,5 +121,5 @@ def test_a_page_works_as_it_is_written(page: str, reader: Reader) -> None:
     for language, blocks in groupby(BLOCK.findall((TOP / page).read_text()), key=lambda block: block[0]):
         code = "\n".join(block for _, block in blocks)
         said = reader.type(language, code)
-        if language == "python":
-            assert re.findall(r"print\(.*\) +# (.+)", code) == said.splitlines()
+        if language != "sh":
+            assert re.findall(r"(?:print|console\.log)\(.*\);? +(?:#|//) (.+)", code) == said.splitlines()
