@@ -29,6 +29,7 @@ _HOMES = {
             "KeyTooLong",
         ),
         *("NotLeader", "Overloaded", "PermissionDenied", "RaftCacheError", "StorageFull", "Unauthenticated"),
+        *("NamespaceNotFound", "QuotaExceeded"),
         *("Unavailable", "UnsupportedVersion", "ValueTooLarge"),
     ),
 }

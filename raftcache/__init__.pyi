@@ -29,9 +29,11 @@ from raftcache.errors import CrossSlot as CrossSlot
 from raftcache.errors import IdentityMismatch as IdentityMismatch
 from raftcache.errors import InvalidRequest as InvalidRequest
 from raftcache.errors import KeyTooLong as KeyTooLong
+from raftcache.errors import NamespaceNotFound as NamespaceNotFound
 from raftcache.errors import NotLeader as NotLeader
 from raftcache.errors import Overloaded as Overloaded
 from raftcache.errors import PermissionDenied as PermissionDenied
+from raftcache.errors import QuotaExceeded as QuotaExceeded
 from raftcache.errors import RaftCacheError as RaftCacheError
 from raftcache.errors import StorageFull as StorageFull
 from raftcache.errors import Unauthenticated as Unauthenticated

@@ -162,6 +162,20 @@ class PreconditionFailed(RaftCacheError):
     definite = True
 
 
+class NamespaceNotFound(RaftCacheError):
+    """The namespace does not exist, or was dropped; the request had no effect."""
+
+    reason = "NAMESPACE_NOT_FOUND"
+    definite = True
+
+
+class QuotaExceeded(RaftCacheError):
+    """The write does not fit into its namespace, and had no effect; the message names the namespace and the limit."""
+
+    reason = "QUOTA_EXCEEDED"
+    definite = True
+
+
 class Unauthenticated(RaftCacheError):
     """The caller showed no valid certificate."""
 

@@ -73,14 +73,15 @@ class PutRun:
     by_column: bool = False
     """Whether they stand in the log by column under this one stamp, which needs the feature level `NUMBERED_PUTS`."""
     ttl_ms: int = 0
-    """Of each; by column only."""
+    namespace: int = 0
+    """Both of each; by column only."""
 
     def commands(self) -> list[Command]:
         """One by one."""
         stamp, slots = self.stamp, self.slots or list(map(slot_of, self.keys))
         return [
             Command(
-                Put(key, value, ttl_ms=self.ttl_ms),
+                Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
                 slot,
                 SessionStamp(stamp.session, stamp.sequence + place, stamp.first_unacked),
             )
@@ -90,8 +91,8 @@ class PutRun:
 
 def run_of(puts: PutMany, first: SessionStamp, *, by_column: bool) -> PutRun:
     """The puts under consecutive numbers of a session."""
-    if by_column or puts.ttl_ms:
-        return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms)
+    if by_column or puts.ttl_ms or puts.namespace:
+        return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
     return PutRun(puts.keys, puts.values, list(map(slot_of, puts.keys)), first)
 
 
@@ -111,7 +112,9 @@ def encode_batch(
                 if command.by_column:
                     writer = FieldWriter(parts, SHARD_WIDE, command.stamp)
                     writer.tag = _PUT_MANY
-                    PutMany(command.keys, command.values, command.ttl_ms).encode_with(writer, NUMBERED)
+                    PutMany(command.keys, command.values, command.ttl_ms, command.namespace).encode_with(
+                        writer, NUMBERED
+                    )
                 else:
                     count += len(command.keys) - 1
                     _encode_run(parts, command)

@@ -57,7 +57,7 @@ class Evaluation:
         """What a write asks for, in shard time. `entry` is what it finds."""
         now_ms = self._keys.clock_ms
         if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
-            return self._keys.fixed_lifetime(ttl_ms)
+            return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.KEEP and entry is not None:
             return continued(entry, now_ms)
         if kind is TtlKind.SLIDING:

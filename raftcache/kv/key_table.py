@@ -18,6 +18,7 @@ from raftcache.ids import Revision, Slot
 from raftcache.kv.changes import ChangeKind, Changes
 from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.fingerprints import Fingerprints
+from raftcache.kv.footprint import footprint, record_footprint
 from raftcache.kv.layout import (
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
@@ -37,7 +38,8 @@ from raftcache.kv.layout import (
 from raftcache.kv.lifetime import FOREVER, Lifetime
 from raftcache.kv.memtable import Memtable
 from raftcache.kv.meta import Usage
-from raftcache.kv.results import KeyEntry
+from raftcache.kv.namespaces import Namespaces
+from raftcache.kv.results import Failure, KeyEntry, PutManyResult
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import PAGE_SLOTS, StateHash
 
@@ -60,6 +62,8 @@ class KeyTable:
         """Of the last write."""
         self.usage = usage
         """By namespace."""
+        self.namespaces = Namespaces(usage)
+        self.namespaces.load(records.stored)
         self.expiries = ExpiryIndex(records, [namespace for namespace, used in usage.items() if used.expiring])
         self.expiring = sum([used.expiring for used in usage.values()])
         """Keys with a TTL, of all namespaces."""
@@ -117,15 +121,72 @@ class KeyTable:
         entry = self.stored(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
-    def fixed_lifetime(self, ttl_ms: int) -> Lifetime:
-        """Of a key that is written now; 0: the write names no TTL."""
+    def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
+        """Of a key that is written now; 0: the write names no TTL, and gets its namespace's default."""
+        if not ttl_ms and (share := self.namespaces.shares.get(namespace)) is not None:
+            ttl_ms = share.namespace.default_ttl_ms
         return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
+
+    # --- Quotas -------------------------------------------------------------------------------------------------------
+
+    def over_quota(self, writes: dict[bytes, bytes | None], namespace: int) -> Failure | None:
+        """The refusal of writes that go together, if their namespace has no room for them. Raises: as `get`."""
+        if namespace not in self.namespaces.limited:
+            return None
+        prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
+        for key, value in writes.items():
+            old = self._verified(prefix + key)
+            if old is None:
+                self.fingerprints.check_absent(prefix + key)
+            else:
+                added_bytes -= record_footprint(len(key), old)
+                added_keys -= 1
+            if value is not None:
+                size = footprint(len(key), len(value))
+                if size > self.namespaces.shares[namespace].namespace.bytes_max and (
+                    old is None or size > record_footprint(len(key), old)
+                ):
+                    return self.namespaces.refuse(namespace, added_bytes=size, added_keys=0)
+                added_bytes += size
+                added_keys += 1
+        if self.namespaces.has_room(namespace, added_bytes=added_bytes, added_keys=added_keys):
+            return None
+        return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys)
+
+    def takes_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
+        """Whether the namespace exists and has room for these puts even if every key is new. Reads no record."""
+        if namespace not in self.namespaces.limited:
+            return namespace in self.namespaces.shares
+        size = 0
+        for position, key in enumerate(keys):
+            size += footprint(len(key), len(values[position]))
+        return self.namespaces.has_room(namespace, added_bytes=size, added_keys=len(keys))
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
-    def put(self, keys: list[bytes], values: list[bytes], ttl_ms: int, slots: list[Slot] | None = None) -> list[int]:
+    def put(
+        self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot] | None = None
+    ) -> list[int]:
         """`write` for plain puts with one fixed TTL."""
-        return self.write(keys, values, slots=slots, lifetimes=[self.fixed_lifetime(ttl_ms)] * len(keys))
+        lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
+        return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes)
+
+    def put_what_fits(self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int) -> PutManyResult:
+        """`put` for those that their namespace takes, each as if it were sent alone."""
+        if self.takes_all(keys, values, namespace):
+            refused = self.put(keys, values, ttl_ms, namespace)
+            return PutManyResult(self.revision, len(keys), tuple(refused))
+        refused = []
+        failure = absence = self.namespaces.absence(namespace)
+        for position, key in enumerate(keys):
+            refusal = absence or self.over_quota({key: values[position]}, namespace)
+            if refusal is not None or self.put([key], [values[position]], ttl_ms, namespace):
+                refused.append(position)
+                failure = failure or refusal
+        # A result has one reason. `WrongShard` is right for all: each put is sent again, and learns its own.
+        if not all(self.owned[slot_of(keys[position])] for position in refused):
+            failure = None
+        return PutManyResult(self.revision, len(keys), tuple(refused), failure)
 
     def write(
         self,
@@ -231,21 +292,23 @@ class KeyTable:
             added = 1
         else:
             total -= _number(old[-HASH_BYTES:])
-            used.record_bytes -= len(old)
+            used.record_bytes -= record_footprint(len(key), old)
             old_expiry_ms = expiry_of(old)
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
+            if (activity := self.namespaces.activity.get(namespace)) is not None:
+                activity.evictions += kind is ChangeKind.EVICTED
+                activity.expirations += kind is ChangeKind.EXPIRED
         else:
             total += _number(new[-HASH_BYTES:])
-            used.record_bytes += len(new)
+            used.record_bytes += record_footprint(len(key), new)
             new_expiry_ms = expiry_of(new)
         page.sums[at] = total
         self.records.set(record_key, new)
         if added:
             page.counts[at] += added
             used.keys += added
-            used.record_bytes += added * len(record_key)
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
         if self.changes is not None:

@@ -38,6 +38,8 @@ TABLE_SESSIONS = b"S"
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
 """Keys of the catalog; reachable from inside the node only. All other namespaces are divided into slots."""
+FIRST_NAMED: Final = 16
+"""The first number of the namespaces that users create. Those between the default one and this are the cluster's own."""
 
 DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")

@@ -13,7 +13,13 @@ from dataclasses import dataclass
 
 from raftcache.errors import ConfigError, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
-from raftcache.kv.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, RECORD_KEY_BYTES_MAX, SYSTEM_NAMESPACE
+from raftcache.kv.layout import (
+    DATA_PREFIX_BYTES,
+    DEFAULT_NAMESPACE,
+    FIRST_NAMED,
+    RECORD_KEY_BYTES_MAX,
+    SYSTEM_NAMESPACE,
+)
 from raftcache.kv.slots import SLOT_COUNT
 
 KEY_BYTES_CEILING = RECORD_KEY_BYTES_MAX - DATA_PREFIX_BYTES
@@ -146,11 +152,11 @@ def check_lease(lease: int) -> None:
 
 def check_namespace(namespace: int, *, internal: bool) -> None:
     """Only the node itself may use the system namespace. Raises: `InvalidRequest`."""
-    if namespace == DEFAULT_NAMESPACE or (namespace == SYSTEM_NAMESPACE and internal):
+    if namespace == DEFAULT_NAMESPACE or namespace >= FIRST_NAMED or (namespace == SYSTEM_NAMESPACE and internal):
         return
     if namespace == SYSTEM_NAMESPACE:
         raise InvalidRequest(f"namespace {SYSTEM_NAMESPACE} is the cluster's own; clients cannot use it")
-    raise InvalidRequest(f"namespace {namespace} is reserved: this release has namespace {DEFAULT_NAMESPACE} only")
+    raise InvalidRequest(f"namespace {namespace} is reserved")
 
 
 def check_integer(name: str, value: int, *, lo: int) -> None:

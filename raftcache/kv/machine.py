@@ -26,14 +26,14 @@ with each entry; `revision` rises by 1 with each command that changed a key; `cl
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, WrongShard
+from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, Unavailable, WrongShard
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.kv.changes import Changes, Subscriber
 from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.key_table import KeyTable
-from raftcache.kv.layout import TABLE_DATA, decode_record, hash_of, table_end
+from raftcache.kv.layout import FIRST_NAMED, TABLE_DATA, decode_record, hash_of, table_end
 from raftcache.kv.lifetime import TTL_MS_MAX
 from raftcache.kv.limits import (
     CEILINGS,
@@ -45,6 +45,7 @@ from raftcache.kv.limits import (
 )
 from raftcache.kv.memtable import Memtable
 from raftcache.kv.meta import STATE_KEY, Inventory, Ownership, SessionLimits, State, StoredConfiguration, count_usage
+from raftcache.kv.namespaces import Namespaces
 from raftcache.kv.operations import (
     SYSTEM_NAMESPACE,
     CloseSession,
@@ -62,6 +63,7 @@ from raftcache.kv.operations import (
     Result,
     Scan,
     SessionResult,
+    SetNamespaces,
     SetOwnership,
     Transaction,
     WriteResult,
@@ -207,6 +209,11 @@ class Machine:
         return self._keys.expiries
 
     @property
+    def namespaces(self) -> Namespaces:
+        """Their settings, what they hold, and their statistics. To be read only."""
+        return self._keys.namespaces
+
+    @property
     def record_count(self) -> int:
         """Keys in the shard, of all namespaces."""
         return self._keys.hashes.record_count()
@@ -287,7 +294,7 @@ class Machine:
                 admitted = admit(stamp, index, position)
                 if isinstance(admitted, Session):
                     result = self._execute(command, index, position)
-                    if not (type(result) is Failure and result.reason == WrongShard.reason):
+                    if not (type(result) is Failure and result.reason in (WrongShard.reason, Unavailable.reason)):
                         self._sessions.keep(admitted, stamp.sequence, result)
                     append(result)
                 else:
@@ -303,11 +310,13 @@ class Machine:
             return None
         if not all_fit(keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
             return None
+        if not self._keys.takes_all(keys, run.values, run.namespace):
+            return None
         session = self._sessions.admit_run(run.stamp, count, index, position)
         if session is None:
             return None
         revision = self._keys.revision
-        refused = self._keys.put(keys, run.values, run.ttl_ms, slots)
+        refused = self._keys.put(keys, run.values, run.ttl_ms, run.namespace, slots)
         assert not refused, f"puts {refused[:5]} of a run at index {index} were refused after a look at their slots"
         self._sessions.keep_run(session, run.stamp.sequence, revision, count)
         return PutManyResult(self._keys.revision, count)
@@ -369,6 +378,7 @@ class Machine:
             self._ownership_touched = False
         if self.time_of_day_ms:
             Inventory(self.time_of_day_ms, self._keys.usage).store(records)
+        self.namespaces.store(records)
         records.freeze()
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush(records.stored)
@@ -458,8 +468,10 @@ class Machine:
                     return _misrouted(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if not 0 < len(key) <= KEY_BYTES_CEILING or namespace > SYSTEM_NAMESPACE:
+            if not 0 < len(key) <= KEY_BYTES_CEILING or SYSTEM_NAMESPACE < namespace < FIRST_NAMED:
                 return self._refusal(operation)
+            if absence := self._keys.namespaces.absence(namespace):
+                return absence
             if type(operation) is Get:
                 return GetResult(self._keys.revision, self._keys.get(key, namespace))
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
@@ -471,10 +483,10 @@ class Machine:
             return self._wrong_shard(slot)
         if (
             max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING
-            or operation.namespace > SYSTEM_NAMESPACE
+            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED
         ):
             return self._refusal(operation)
-        return scan(self._keys, operation, self._limits)
+        return self.namespaces.absence(operation.namespace) or scan(self._keys, operation, self._limits)
 
     # --- Entries ---
 
@@ -501,15 +513,16 @@ class Machine:
     def _execute(self, command: Command, index: Index, position: int) -> Result:
         """Evaluate a command, then write. What it returns as a `Failure` has changed nothing."""
         operation, keys = command.operation, self._keys
-        # Most writes of a cache are plain puts, which nothing can refuse.
+        # Most writes of a cache are plain puts.
         if type(operation) is Put and operation.is_plain():
             key = operation.key
             if slot_of(key) != command.slot:
                 # Accounted to the wrong slot, the record would fail every later verification.
                 return _misrouted(key, command.slot)
-            if keys.put([key], [operation.value], operation.ttl_ms, [command.slot]):
-                return self._wrong_shard(command.slot)
-            return WriteResult(keys.revision)
+            names, values = [key], [operation.value]
+            if keys.takes_all(names, values, operation.namespace):
+                refused = keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot])
+                return self._wrong_shard(command.slot) if refused else WriteResult(keys.revision)
         try:
             slot = operation.check(CEILINGS, internal=True)
             if slot != SHARD_WIDE:
@@ -523,8 +536,7 @@ class Machine:
             return Failure(refusal.reason, refusal.message)
         match operation:
             case PutMany():
-                refused = keys.put(operation.keys, operation.values, operation.ttl_ms)
-                return PutManyResult(keys.revision, len(operation.keys), tuple(refused))
+                return keys.put_what_fits(operation.keys, operation.values, operation.ttl_ms, operation.namespace)
             case KeyUpkeep():
                 if operation.term == self._term:
                     operation.carry_out(keys)
@@ -534,6 +546,8 @@ class Machine:
             case CloseSession():
                 closed = self._sessions.close(operation.session)
                 return WriteResult(keys.revision, deleted=closed)
+            case SetNamespaces():
+                return WriteResult(keys.revision, operation.carry_out(keys.namespaces))
             case SetOwnership():
                 return self._set_ownership(operation)
             case _:
@@ -541,8 +555,12 @@ class Machine:
 
     def _evaluate(self, operation: KeyOperation | Transaction) -> Result:
         """Raises: `InvalidRequest`, before anything is written."""
+        if absence := self.namespaces.absence(operation.namespace):
+            return absence
         state = Evaluation(self._keys, operation.namespace)
         result = operation.evaluate(state)
+        if refusal := self._keys.over_quota(state.writes, operation.namespace):
+            return refusal
         result.revision = state.revision_after
         state.commit()
         return result

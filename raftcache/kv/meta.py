@@ -5,9 +5,10 @@
     M configuration   the group's members, opaque here; written when they change
     M sessions        the limits of sessions, which decide state; written once, at creation
     M inventory       time of day, and what each namespace holds; at every flush from the feature level `CACHE` on
+    M namespaces      their settings and this shard's shares (`namespaces.py`); at every flush once there are any
 
 Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
-`Machine.create` writes all but the inventory.
+`Machine.create` writes all but the last two.
 """
 
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from struct import error as struct_error
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.kv.footprint import record_footprint
 from raftcache.kv.layout import (
     DATA_PREFIX_BYTES,
     RECORD_BYTES_MIN,
@@ -40,7 +42,8 @@ OWNERSHIP_KEY = TABLE_META + b"ownership"
 CONFIGURATION_KEY = TABLE_META + b"configuration"
 SESSIONS_KEY = TABLE_META + b"sessions"
 INVENTORY_KEY = TABLE_META + b"inventory"
-META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
+NAMESPACES_KEY = TABLE_META + b"namespaces"
+META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
 _STATE = Struct(">BBQQQQQ16sQ16s")
 _OWNERSHIP = Struct(">BQQH")
@@ -85,7 +88,7 @@ class State:
 
     @staticmethod
     def load(records: Records) -> "State":
-        body = _load(records, STATE_KEY)
+        body = load_body(records, STATE_KEY)
         try:
             _, complete, index, term, revision, clock_ms, count, digest, sessions, session_digest = _STATE.unpack(body)
         except struct_error as error:
@@ -118,7 +121,7 @@ class Ownership:
 
     @staticmethod
     def load(records: Records) -> "Ownership":
-        body = _load(records, OWNERSHIP_KEY)
+        body = load_body(records, OWNERSHIP_KEY)
         try:
             _, shard, epoch, count = _OWNERSHIP.unpack_from(body)
             pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size :]))
@@ -143,7 +146,7 @@ class StoredConfiguration:
 
     @staticmethod
     def load(records: Records) -> "StoredConfiguration":
-        body = _load(records, CONFIGURATION_KEY)
+        body = load_body(records, CONFIGURATION_KEY)
         try:
             _, index, term = _CONFIGURATION.unpack_from(body)
         except struct_error as error:
@@ -177,7 +180,7 @@ class SessionLimits:
 
     @staticmethod
     def load(records: Records) -> "SessionLimits":
-        body = _load(records, SESSIONS_KEY)
+        body = load_body(records, SESSIONS_KEY)
         try:
             _, window, reply_bytes_max, reply_bytes_total_max, sessions_max = _SESSIONS.unpack(body)
         except struct_error as error:
@@ -196,7 +199,7 @@ class Usage:
 
     keys: int = 0
     record_bytes: int = 0
-    """Of its records and their keys."""
+    """What they count for: the sum of their `footprint`."""
     expiring: int = 0
     """Keys with a TTL."""
 
@@ -221,7 +224,7 @@ class Inventory:
     def load(records: Records) -> "Inventory | None":
         if records.get(INVENTORY_KEY) is None:
             return None
-        body = _load(records, INVENTORY_KEY)
+        body = load_body(records, INVENTORY_KEY)
         try:
             usage = {row[0]: Usage(*row[1:]) for row in _USAGE.iter_unpack(body[_INVENTORY.size :])}
             return Inventory(_INVENTORY.unpack_from(body)[1], usage)
@@ -237,13 +240,14 @@ def count_usage(records: Records) -> dict[int, Usage]:
         if not record_key.startswith(prefix):
             prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), Usage())
         used.keys += 1
-        used.record_bytes += len(record_key) + len(record)
-        if len(record) > RECORD_BYTES_MIN and expiry_of(record):
-            used.expiring += 1
+        if len(record) >= RECORD_BYTES_MIN:
+            used.record_bytes += record_footprint(len(record_key) - DATA_PREFIX_BYTES, record)
+            used.expiring += expiry_of(record) > 0
     return usage
 
 
-def _load(records: Records, key: bytes) -> bytes:
+def load_body(records: Records, key: bytes) -> bytes:
+    """The verified body of a record of this table. Raises: `Corruption`, `UnsupportedVersion`."""
     record = records.get(key)
     if record is None:
         raise Corruption(

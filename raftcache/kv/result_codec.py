@@ -52,6 +52,7 @@ _DELETED = 0x02
 _PREVIOUS = 0x04
 _CURRENT = 0x08
 _ENTRY_FOLLOWS = 0x01
+_FAILURE_FOLLOWS = 0x01
 _MORE = 0x01
 _DEFINITE = 0x01
 _LIFETIME = 0x02
@@ -65,7 +66,7 @@ _FLAGS = {
     _OPENED: 0,
     _FAILURE: 0,
     _ERROR: _DEFINITE,
-    _WROTE_MANY: 0,
+    _WROTE_MANY: _FAILURE_FOLLOWS,
 }
 
 TEXT_BYTES_MAX = 8192
@@ -154,9 +155,15 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
             for inner in result.results:
                 _encode(parts, inner, version=0)
         case PutManyResult():
-            refused = result.refused
-            parts += (_RESULT.pack(version, _WROTE_MANY, 0, result.revision), _MANY.pack(result.count, len(refused)))
+            refused, flags = result.refused, 0 if result.failure is None else _FAILURE_FOLLOWS
+            parts += (
+                _RESULT.pack(version, _WROTE_MANY, flags, result.revision),
+                _MANY.pack(result.count, len(refused)),
+            )
             parts.append(pack(f">{len(refused)}I", *refused))
+            if result.failure is not None:
+                _encode_text(parts, result.failure.reason)
+                _encode_text(parts, result.failure.message)
         case SessionResult():
             parts += (_RESULT.pack(version, _OPENED, 0, result.revision), _SESSION.pack(result.session))
         case Failure():
@@ -225,7 +232,9 @@ def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
         refused = unpack_from(f">{refused_count}I", data, at)
         if any(lo >= hi for lo, hi in zip(refused, (*refused[1:], count), strict=bool(refused))):
             raise MalformedBytes(f"result before {at}: refused positions {refused[:20]} of {count}")
-        return PutManyResult(revision, count, refused), at + 4 * refused_count
+        at += 4 * refused_count
+        failure, at = _decode_failure(data, at) if flags else (None, at)
+        return PutManyResult(revision, count, refused, failure), at
     if tag == _TRANSACTION and version:
         (count,) = _COUNT.unpack_from(data, at)
         at += _COUNT.size
@@ -235,10 +244,14 @@ def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
             results.append(inner)
         return TransactionResult(revision, bool(flags), results), at
     if tag == _FAILURE and not number:
-        reason, at = _decode_text(data, at)
-        message, at = _decode_text(data, at)
-        return Failure(reason, message), at
+        return _decode_failure(data, at)
     raise MalformedBytes(f"result before {at}: tag {tag} cannot stand here")
+
+
+def _decode_failure(data: bytes, at: int) -> tuple[Failure, int]:
+    reason, at = _decode_text(data, at)
+    message, at = _decode_text(data, at)
+    return Failure(reason, message), at
 
 
 def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:

@@ -35,6 +35,17 @@ class KeyEntry:
 
 
 @dataclass(slots=True)
+class Failure:
+    """A deterministic refusal by the state machine. `reason` is the `reason` of a class in `raftcache.errors`.
+
+    Nothing was changed. The node turns it into that error.
+    """
+
+    reason: str
+    message: str
+
+
+@dataclass(slots=True)
 class GetResult:
     """`entry` is None where the key is absent."""
 
@@ -64,7 +75,9 @@ class PutManyResult:
     count: int
     """Puts of the command, refused ones included."""
     refused: tuple[int, ...] = ()
-    """Positions of keys in slots that the shard does not own, ascending: nothing was written for them."""
+    """Positions of the keys for which nothing was written, ascending."""
+    failure: Failure | None = None
+    """Why not; None: the shard does not own their slots."""
 
 
 @dataclass(slots=True)
@@ -101,17 +114,6 @@ class SessionResult:
 
     revision: Revision
     session: int
-
-
-@dataclass(slots=True)
-class Failure:
-    """A deterministic refusal by the state machine. `reason` is the `reason` of a class in `raftcache.errors`.
-
-    Nothing was changed. The node turns it into that error.
-    """
-
-    reason: str
-    message: str
 
 
 Result = (

@@ -85,7 +85,9 @@ def _apart(result: PutManyResult, shard: ShardId) -> Iterator[Result]:
     revision = result.revision - (result.count - len(refused))
     for position in range(result.count):
         if position in refused:
-            yield Failure(WrongShard.reason, f"shard {shard} does not own the slot; nothing was changed")
+            yield result.failure or Failure(
+                WrongShard.reason, f"shard {shard} does not own the slot; nothing was changed"
+            )
         else:
             revision += 1
             yield WriteResult(Revision(revision))

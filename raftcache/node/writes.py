@@ -158,12 +158,12 @@ class Writes:
                     commands.append(run_of(operation, request.stamp, by_column=feature_level >= NUMBERED_PUTS))
                 else:
                     commands.append(Command(operation, request.slot, request.stamp))
-            elif puts is not None and puts.ttl_ms == operation.ttl_ms:
+            elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
                 puts.keys.append(operation.key)
                 puts.values.append(operation.value)
-            elif lone is not None and lone.ttl_ms == operation.ttl_ms:
+            elif lone is not None and lone.ttl_ms == operation.ttl_ms and lone.namespace == operation.namespace:
                 # Puts next to each other are one command: everybody who applies it is spared the others.
-                puts = PutMany([lone.key, operation.key], [lone.value, operation.value], lone.ttl_ms)
+                puts = PutMany([lone.key, operation.key], [lone.value, operation.value], lone.ttl_ms, lone.namespace)
                 commands[-1] = Command(puts, SHARD_WIDE)
             else:
                 lone, puts = operation, None

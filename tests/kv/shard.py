@@ -6,6 +6,7 @@ from raftcache.kv.changes import Change
 from raftcache.kv.codec import PutRun, decode_batch, encode_batch
 from raftcache.kv.limits import CEILINGS, KvLimits
 from raftcache.kv.machine import Machine
+from raftcache.kv.namespaces import FIRST_ALLOTMENT, Allotment, Share
 from raftcache.kv.operations import (
     Command,
     Failure,
@@ -19,6 +20,7 @@ from raftcache.kv.operations import (
     ScanResult,
     SessionResult,
     SessionStamp,
+    SetNamespaces,
 )
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.verification import verify
@@ -84,6 +86,13 @@ class Shard:
         assert before == (self.machine.revision, self.machine.state_hash, self.machine.record_count)
         return result
 
+    def allot(self, *shares: Share) -> None:
+        """From now on the shard has these namespaces, and the default one."""
+        old = self.machine.namespaces.allotment
+        listed = {share.namespace.number: share for share in (*FIRST_ALLOTMENT.shares, *shares)}
+        next_number = max(old.next_number, max(listed) + 1)
+        self.one(SetNamespaces(Allotment((1, old.stamp[1] + 1), old.epoch, next_number, tuple(listed.values()))))
+
     def open(self) -> int:
         """Open a session."""
         result = self.one(OpenSession())
@@ -92,7 +101,7 @@ class Shard:
 
     def get(self, key: bytes, namespace: int = 0) -> KeyEntry | None:
         """Read a key."""
-        slot = slot_of(key) if namespace == 0 else Slot(-1)
+        slot = slot_of(key) if namespace != 1 else Slot(-1)
         result = self.machine.read(Get(key, namespace), slot)
         assert isinstance(result, GetResult), result
         return result.entry

@@ -13,6 +13,7 @@ from raftcache.kv.operations.conditions import Comparison, Condition, ConditionK
 from raftcache.kv.operations.delete import Delete
 from raftcache.kv.operations.get import Get
 from raftcache.kv.operations.increment import Increment
+from raftcache.kv.operations.namespaces import Purge, SetNamespaces
 from raftcache.kv.operations.operation import Access, Command, KeyOperation, Operation, list_operations
 from raftcache.kv.operations.put import Put, PutMany
 from raftcache.kv.operations.scan import Scan
@@ -59,6 +60,7 @@ __all__ = [
     "KeyUpkeep",
     "OpenSession",
     "Operation",
+    "Purge",
     "Put",
     "PutMany",
     "PutManyResult",
@@ -68,6 +70,7 @@ __all__ = [
     "ScanResult",
     "SessionResult",
     "SessionStamp",
+    "SetNamespaces",
     "SetOwnership",
     "TimeToLive",
     "Touch",
@@ -98,5 +101,7 @@ list_operations(
         16: Get,
         17: Scan,
         18: TimeToLive,
+        35: SetNamespaces,
+        36: Purge,
     }
 )

@@ -10,7 +10,7 @@ from raftcache.feature_level import BASE, CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, EXTENDED, KEY, LEASE, STAMPED, TTL, TTL_MS, VALUE, FieldReader, FieldWriter
-from raftcache.kv.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.kv.layout import DEFAULT_NAMESPACE, FIRST_NAMED, MalformedBytes
 from raftcache.kv.lifetime import TTL_MS_MAX, TtlKind, check_ttl
 from raftcache.kv.limits import (
     KEY_BYTES_CEILING,
@@ -19,6 +19,7 @@ from raftcache.kv.limits import (
     all_fit,
     check_key,
     check_lease,
+    check_namespace,
     check_value,
 )
 from raftcache.kv.operations.conditions import (
@@ -63,8 +64,8 @@ class Put(ConditionalWrite):
         return CACHE if self.ttl_ms or self.ttl_kind else BASE
 
     def is_plain(self) -> bool:
-        """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: nothing can refuse it."""
-        if self.conditions or self.return_previous or self.lease or self.namespace:
+        """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
+        if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED:
             return False
         if self.ttl_kind is not TtlKind.FIXED or not 0 <= self.ttl_ms <= TTL_MS_MAX:
             return False
@@ -127,9 +128,10 @@ class PutMany(Operation):
     """As many as keys."""
     ttl_ms: int = 0
     """Of each key, fixed."""
+    namespace: int = DEFAULT_NAMESPACE
 
     def feature_level(self) -> int:
-        return CACHE if self.ttl_ms else BASE
+        return CACHE if self.ttl_ms or self.namespace else BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         keys, values = self.keys, self.values
@@ -144,6 +146,7 @@ class PutMany(Operation):
             for value in values:
                 check_value(value, limits)
         check_ttl(self.ttl_ms, TtlKind.FIXED)
+        check_namespace(self.namespace, internal=False)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[Access]:
@@ -166,16 +169,20 @@ class PutMany(Operation):
         if not count or count != len(values):
             raise ValueError(f"many puts of {count} keys and {len(values)} values cannot be encoded")
         lengths = pack(f">{count}H{count}I", *map(len, keys), *map(len, values))
-        writer.write(flags=flags, body=(_COUNT.pack(count), lengths, *keys, *values), ttl_ms=self.ttl_ms)
+        writer.write(
+            flags=flags,
+            body=(_COUNT.pack(count), lengths, *keys, *values),
+            ttl_ms=self.ttl_ms,
+            namespace=self.namespace,
+        )
 
     @staticmethod
     def decode(reader: FieldReader) -> "PutMany":
-        timed = 0 if reader.namespace else EXTENDED | TTL_MS
-        reader.allow(timed | STAMPED | NUMBERED if reader.found & STAMPED else timed)
+        reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.found & STAMPED else 0))
         (count,) = reader.unpack(_COUNT)
         if not count:
             raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
         lengths: tuple[int, ...] = unpack_from(f">{count}H{count}I", reader.data, reader.at)
         reader.at += 6 * count
         parts = [reader.take(size) for size in lengths]
-        return PutMany(parts[:count], parts[count:], reader.ttl_ms)
+        return PutMany(parts[:count], parts[count:], reader.ttl_ms, reader.namespace)

@@ -1,0 +1,34 @@
+"""How many bytes a key counts for in its namespace: an estimate of what it takes in the pages of the live state.
+
+Quotas decide state, so the number must be the same on every replica, and cannot be read from the storage engine. It depends on the
+lengths of key and value only: giving a key a TTL never needs room. The constants are part of the format.
+"""
+
+from typing import Final
+
+from raftcache.kv.layout import DATA_PREFIX_BYTES, MORTAL, RECORD_BYTES_MIN, SLIDING
+
+PAGE_BYTES: Final = 4096
+PAGE_HEAD_BYTES: Final = 16
+NODE_BYTES: Final = 10 + DATA_PREFIX_BYTES
+"""Beside each key in a leaf page."""
+RECORD_BYTES: Final = RECORD_BYTES_MIN + 8
+"""Beside each value; halfway between a record with a TTL and one without."""
+INLINE_BYTES_MAX: Final = 2040
+"""A larger record gets whole pages of its own."""
+
+
+def footprint(key_bytes: int, value_bytes: int) -> int:
+    """What a key with its value counts for."""
+    node, record = NODE_BYTES + key_bytes, RECORD_BYTES + value_bytes
+    # Leaves that split in halves are two thirds full on average (Yao 1978: ln 2).
+    if node + record <= INLINE_BYTES_MAX:
+        return (node + record) * 3 >> 1
+    return ((node + 8) * 3 >> 1) + (PAGE_HEAD_BYTES + record + PAGE_BYTES - 1) // PAGE_BYTES * PAGE_BYTES
+
+
+def record_footprint(key_bytes: int, record: bytes) -> int:
+    """The same of a stored key."""
+    flags = record[1]
+    lifetime_bytes = (16 if flags & MORTAL else 0) + (8 if flags & SLIDING else 0)
+    return footprint(key_bytes, len(record) - RECORD_BYTES_MIN - lifetime_bytes)

@@ -1,0 +1,73 @@
+"""`SetNamespaces` tells a shard its namespaces; `Purge` removes keys of a dropped one. Clients can send neither."""
+
+from dataclasses import dataclass
+
+from raftcache.errors import InvalidRequest
+from raftcache.feature_level import CACHE
+from raftcache.ids import Slot, Term
+from raftcache.kv.changes import ChangeKind
+from raftcache.kv.fields import STAMPED, FieldReader, FieldWriter
+from raftcache.kv.key_table import KeyTable
+from raftcache.kv.layout import DEFAULT_NAMESPACE
+from raftcache.kv.limits import KvLimits
+from raftcache.kv.namespaces import Allotment, Namespaces, read_allotment
+from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.kv.operations.system import SystemOperation
+from raftcache.kv.operations.upkeep import KeyUpkeep, read_upkeep
+from raftcache.kv.slots import SHARD_WIDE
+
+
+@dataclass(slots=True)
+class SetNamespaces(SystemOperation):
+    """From here on the shard has exactly these namespaces and shares. Result: `WriteResult`, which fails if it came too late."""
+
+    allotment: Allotment
+
+    def carry_out(self, namespaces: Namespaces) -> bool:
+        """Whether it was newer than what the shard had. An older directory would bring dropped namespaces back."""
+        new, old = self.allotment, namespaces.allotment
+        if new.stamp <= old.stamp or new.epoch < old.epoch:
+            return False
+        namespaces.adopt(new)
+        return True
+
+    def feature_level(self) -> int:
+        return CACHE
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        if not internal:
+            raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
+        shares = self.allotment.shares
+        if not shares or shares[0].namespace.number != DEFAULT_NAMESPACE:
+            raise InvalidRequest("the namespaces of a shard begin with the default one")
+        return SHARD_WIDE
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allotment.shares))
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(body=(self.allotment.encode(),))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "SetNamespaces":
+        reader.allow(STAMPED)
+        allotment, reader.at = read_allotment(reader.data, reader.at)
+        return SetNamespaces(allotment)
+
+
+@dataclass(slots=True)
+class Purge(KeyUpkeep):
+    """Remove the keys, at one revision, if their namespace is dropped."""
+
+    term: Term
+    keys: list[bytes]
+    namespace: int = DEFAULT_NAMESPACE
+
+    def carry_out(self, table: KeyTable) -> None:
+        if table.namespaces.is_dropped(self.namespace):
+            stored = [key for key in dict.fromkeys(self.keys) if table.stored(key, self.namespace) is not None]
+            table.remove(stored, self.namespace, ChangeKind.DELETED)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Purge":
+        return Purge(*read_upkeep(reader))
