@@ -43,6 +43,10 @@ class Fingerprints:
         self._marks: list[str] = []
         self._end = TABLE_DATA
         """Keys below it are covered. Invariant: `_starts` ascend from `TABLE_DATA` to below it."""
+        self._removed: dict[bytes, int] = {}
+        """Keys that were removed since `forget_removals`, by the start of their block. All that are not covered count as one block."""
+        self.removed_together = 0
+        """The most of these in one block. It tells a range that was emptied from removals here and there."""
 
     def __len__(self) -> int:
         """The keys that are covered. Adds up all blocks."""
@@ -103,15 +107,25 @@ class Fingerprints:
     def remove(self, key: bytes) -> None:
         """`key` was found, and is deleted."""
         if key >= self._end:
+            self._count_removed(KEYS_END, 1)
             return
         at = bisect_right(self._starts, key) - 1
-        marks = self._marks[at] = self._marks[at].replace(_marks([key]), "", 1)
+        self._count_removed(self._starts[at], 1)
+        marks = self._marks[at] = self._marks[at].replace(chr(xxh3_64_intdigest(key) & 0xFFFF), "", 1)
         if len(marks) < BLOCK_KEYS // 2:
             for left in (at, at - 1):
                 if 0 <= left < len(self._marks) - 1 and len(self._marks[left] + self._marks[left + 1]) < BLOCK_KEYS:
                     self._marks[left] += self._marks.pop(left + 1)
-                    del self._starts[left + 1]
+                    self._count_removed(self._starts[left], self._removed.pop(self._starts.pop(left + 1), 0))
                     return
+
+    def forget_removals(self) -> None:
+        """Begin `removed_together` anew."""
+        self._removed, self.removed_together = {}, 0
+
+    def _count_removed(self, start: bytes, count: int) -> None:
+        total = self._removed[start] = self._removed.get(start, 0) + count
+        self.removed_together = max(self.removed_together, total)
 
     def _read(self, at: int) -> list[bytes]:
         """The keys of a block. Raises: `Corruption` where they are not what was written."""

@@ -352,6 +352,11 @@ class Machine:
         return self._records.removed
 
     @property
+    def removed_together(self) -> int:
+        """The most of them that lie among a few dozen neighbouring keys."""
+        return self._keys.fingerprints.removed_together
+
+    @property
     def storing(self) -> bool:
         """Whether `store_some` has something to do."""
         return bool(self._records.frozen) or self._flushing is not None
@@ -420,6 +425,7 @@ class Machine:
     def _mix(self) -> None:
         """The stored records are about to become a mixture. Without this record nobody takes them for a state."""
         self._records.stored.delete(STATE_KEY)
+        self._keys.fingerprints.forget_removals()
         self.flushed = None
 
     def _position(self) -> Flushed:

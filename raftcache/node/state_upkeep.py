@@ -5,8 +5,9 @@
 Rules of this file:
 - a slice takes about half a millisecond, and one state is stored at a time;
 - for each byte that an apply adds, two are stored. So memory stays below `memtable_bytes`, whatever clients send;
-- removed keys are stored soon, because scans pass over each of them: a client that takes the first key again and again would hold
-  the event loop for a second;
+- a range of removed keys is stored soon, because scans pass over each of them: a client that takes the first key again and again
+  would hold the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts: they cost a scan little,
+  and stored a thousand at a time each would cost a page of its own;
 - without room on the disk nothing is stored: a commit would fail and cost the state, and with it the vote. Little waits in memory,
   because the log takes no clients' data then.
 """
@@ -36,6 +37,8 @@ ROOM_SHARE = 8
 """A memtable holds at most this part of the room that its state has left."""
 REMOVED_KEYS_MAX = 1024
 """Of one memtable. A scan passes over so many in half a millisecond."""
+REMOVED_TOGETHER_MAX = 256
+"""Below it removals count as scattered: a scan passes over 16 at most for each key that it finds."""
 
 
 class StateUpkeep:
@@ -94,7 +97,8 @@ class StateUpkeep:
         elif self._unstored_bytes >= self._surroundings.settings.memtable_bytes:
             states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
             self._store(max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0))
-        if unstored_bytes * ROOM_SHARE >= replica.room_bytes or machine.unstored_removals >= REMOVED_KEYS_MAX:
+        emptied = machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
+        if unstored_bytes * ROOM_SHARE >= replica.room_bytes or emptied:
             self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:

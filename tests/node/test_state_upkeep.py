@@ -142,6 +142,17 @@ def test_removed_keys_are_stored_soon() -> None:
     assert REMOVED_KEYS_MAX / 2 < most <= REMOVED_KEYS_MAX
 
 
+def test_scattered_removals_wait_in_memory() -> None:
+    """Each would cost a page of its own, and scans find keys in between."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    put_many(nodes, node, 0, 3 * REMOVED_KEYS_MAX, b"v")
+    for number in range(0, 3 * REMOVED_KEYS_MAX, 2):
+        nodes.ask(node, Delete(b"k%06d" % number), run=False)
+    nodes.run()
+    assert 3 * REMOVED_KEYS_MAX // 2 == machine_of(node.replica()).unstored_removals
+
+
 @pytest.mark.parametrize("part", ["begin_storing", "begin_flush"])
 def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     """Whoever wanted it to be stored goes on: the tick that began a checkpoint, or the shard that filled the memory."""
