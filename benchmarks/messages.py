@@ -51,6 +51,12 @@ def etcd_txn_of_puts(puts: Sequence[tuple[bytes, bytes]]) -> bytes:
     return b"".join(field(2, field(2, etcd_put(key, value))) for key, value in puts)
 
 
+def etcd_txn_if_unlocked(puts: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """The same if no key has the value `locked`: `Compare` has result = 1 (NOT_EQUAL), target = 2 (VALUE), key = 3, value = 7."""
+    compares = [field(1, b"\x08\x03\x10\x03" + field(3, key) + field(7, b"locked")) for key, _ in puts]
+    return b"".join(compares) + etcd_txn_of_puts(puts)
+
+
 def fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
     """The fields of a message: number and value. Raises: `ValueError` on another wire type, or where it is cut off."""
     position = 0

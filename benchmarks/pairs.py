@@ -4,7 +4,7 @@ A shared machine changes its speed within minutes, by more than most changes of 
 the result is the mean ratio of neighbouring turns, with its 95 % confidence interval. Both sides must be the same kind of build.
 
     --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart
-    without it     variants of one load in this tree: a batch under a session beside one without
+    without it     variants of one load in this tree: a batch under a session beside one without, a put with a TTL beside a plain one
 """
 
 import argparse
@@ -37,6 +37,10 @@ Turn = Callable[[], float]
 """Measures once. Less is better."""
 
 
+class Spoiled(Exception):
+    """A load was not what it claims, for example because the leader changed."""
+
+
 def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
     """Second by first: the geometric mean, and the bounds of its 95 % confidence interval. Needs three pairs."""
     logarithms = [math.log(second / first) for first, second in pairs]
@@ -47,10 +51,15 @@ def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, floa
 
 def compare(what: str, count: int, first: Turn, second: Turn) -> None:
     """Prints one line. Who goes first alternates."""
-    pairs = [(first(), second()) if number % 2 else (second(), first())[::-1] for number in range(count)]
+    pairs = []
+    for number in range(count):
+        try:
+            pairs.append((first(), second()) if number % 2 else (second(), first())[::-1])
+        except Spoiled as problems:
+            say(f"  a pair is left out: {problems}")
     ratio, lo, hi = mean_ratio(pairs)
     medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
-    say(f"{what:52} {medians[0]:8.2f} {medians[1]:8.2f}   {ratio:.3f} ({lo:.3f} to {hi:.3f}), {count} pairs")
+    say(f"{what:52} {medians[0]:8.2f} {medians[1]:8.2f}   {ratio:.3f} ({lo:.3f} to {hi:.3f}), {len(pairs)} pairs")
 
 
 def cpu_us(
@@ -61,11 +70,11 @@ def cpu_us(
     seconds: float = TURN_SECONDS,
     operations: int = 1,
 ) -> float:
-    """CPU time of all nodes per operation. Raises: `RuntimeError` where the load was not what it claims."""
+    """CPU time of all nodes per operation. Raises: `Spoiled`."""
     plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
     measured = unary(system, plan, "", path, requests, outstanding, operations=operations, writes=path != GET)
     if measured.problems:
-        raise RuntimeError(measured.problems)
+        raise Spoiled(measured.problems)
     return measured.cpu_us
 
 
@@ -106,6 +115,14 @@ def variants(system: Raftcache, count: int) -> None:
     """What a feature costs those who use it."""
     plain, stamped = partial(_batches_us, system, stamped=False), partial(_batches_us, system, stamped=True)
     compare("put of a batch; under a session, CPU us", count, plain, stamped)
+    puts = [partial(cpu_us, system, PUT, _puts(first, ttl_ms), 64) for first, ttl_ms in ((0, None), (KEYS, 3_600_000))]
+    compare("put at 64; with a TTL, CPU us", count, *puts)
+
+
+def _puts(first: int, ttl_ms: int | None) -> Requests:
+    keys = random.Random(SEED).sample(keys_of(KEYS // 5, first), KEYS // 5)
+    puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms) for key in keys]
+    return itertools.cycle([(0, framed(put.SerializeToString())) for put in puts])
 
 
 def _batches_us(system: Raftcache, *, stamped: bool) -> float:

@@ -58,6 +58,7 @@ COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
     "many-keys": throughput.many_keys,
     "by-lease": throughput.by_lease,
     "batches": throughput.batches,
+    "transactions": throughput.transactions,
     "memory": footprint.after_puts,
 }
 """Both systems, in every run."""

@@ -25,6 +25,7 @@ from tests.support.cluster import Cluster, Node, free_ports, running, wait_until
 PUT = "/raftcache.v1.KvService/Put"
 GET = "/raftcache.v1.KvService/Get"
 BATCH = "/raftcache.v1.KvService/Batch"
+TRANSACTION = "/raftcache.v1.KvService/Transaction"
 PIPELINE = "/raftcache.v1.KvService/Pipeline"
 
 SHARD = 1

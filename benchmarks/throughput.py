@@ -4,6 +4,7 @@
     many keys    100,000 random keys, our loader
     by lease     gets again, with read leases on at ours; etcd has none
     batches      10 and 100 puts in one request: our Batch, etcd's Txn; and our stream of batches
+    transactions two comparisons and two puts
 
 Every load ends with a check that it was what it claims: the revision went up by as many writes as were counted, the answers
 have the size of a real answer, and a real client reads what was written.
@@ -21,10 +22,10 @@ from pathlib import Path
 from benchmarks import h2load, prometheus
 from benchmarks.loader import LoadResult, Requests, run_stream, run_unary
 from benchmarks.measurement import Measurement, Watch
-from benchmarks.messages import ETCD_TXN, etcd_txn_of_puts, framed
-from benchmarks.systems import BATCH, PIPELINE, SHARD, Raftcache, System
+from benchmarks.messages import ETCD_TXN, etcd_txn_if_unlocked, etcd_txn_of_puts, framed
+from benchmarks.systems import BATCH, PIPELINE, SHARD, TRANSACTION, Raftcache, System
 from raftcache.kv.slots import slot_of
-from raftcache.v1 import kv_pb2
+from raftcache.v1 import kv_pb2, types_pb2
 
 OUTSTANDING = (1, 64, 256)
 OUTSTANDING_BY_LEASE = (1, 64)
@@ -292,6 +293,31 @@ def _batch_problems(system: System, answers: Sequence[bytes]) -> list[str]:
             if not result.put.succeeded:
                 return [f"a put of a batch failed: {str(result)[:200]}"]
     return []
+
+
+# --- Transactions ---------------------------------------------------------------------------------------------------
+
+
+def transactions(system: System, plan: Plan) -> None:
+    """Two keys are compared and written, of 10,000 pairs. That each has made a revision shows that its comparisons held."""
+    pairs = [(b"{%s}a" % key, b"{%s}b" % key) for key in keys_of(KEYS // 10)]
+    fill(system, [key for pair in pairs for key in pair])
+    random.Random(SEED).shuffle(pairs)
+    if isinstance(system, Raftcache):
+        path, messages = TRANSACTION, [_transaction(pair) for pair in pairs]
+    else:
+        path, messages = ETCD_TXN, [etcd_txn_if_unlocked([(key, VALUE) for key in pair]) for pair in pairs]
+    requests = itertools.cycle([(0, framed(message)) for message in messages])
+    unary(system, plan, "", path, requests, 64, seconds=plan.warm_up_seconds)
+    unary(system, plan, "transactions", path, requests, 64, writes=True)
+
+
+def _transaction(keys: Sequence[bytes]) -> bytes:
+    request = kv_pb2.TransactionRequest()
+    for key in keys:
+        request.conditions.add(key=key, comparison=types_pb2.COMPARISON_NOT_EQUAL, value=b"locked")
+        request.then.add(put=kv_pb2.PutRequest(key=key, value=VALUE))
+    return request.SerializeToString()
 
 
 # --- What they share ------------------------------------------------------------------------------------------------

@@ -92,6 +92,7 @@ RATIOS_WANTED = {
         RatioWanted("get by lease, 100,000 keys", 64, 6.0, 8.0),
         RatioWanted("batches of 10 puts", 64, 3.5, 5.0),
         RatioWanted("batches of 100 puts", 16, 2.5, 4.0),
+        RatioWanted("transactions", 64, 2.0),
         *_unary("put", (64, 0.5, 0.25), (256, 0.5, 0.25), figure="p99"),
         *_unary("put", (256, 0.5, 0.3), figure="cpu"),
         RatioWanted(PUTS_LOAD, PUTS_OUTSTANDING, 0.7, 0.5, figure="memory"),

@@ -1,0 +1,80 @@
+"""A million keys with a TTL: `python -m benchmarks.expiry [KEYS]`, some five minutes.
+
+Two clusters get the same keys, with and without a TTL. Measured: memory, restart, and in alternating pairs the p99 of other puts while
+all keys of one cluster have just expired. The cluster whose turn it is not is stopped, so that its work disturbs nobody.
+"""
+
+import random
+import sys
+import time
+from functools import partial
+
+from benchmarks import footprint, usage
+from benchmarks.loader import run_unary
+from benchmarks.messages import framed
+from benchmarks.pairs import compare
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.systems import BATCH, PUT, SHARD, Raftcache, raftcache_cluster
+from benchmarks.throughput import SEED, VALUE, Plan, keys_of, random_requests, unary
+from raftcache.v1 import kv_pb2
+
+SECONDS_PER_KEY = 130e-6
+"""Keys live long enough to write them, restart, and collect the expiry index again."""
+PUTS_PER_BATCH = 500
+PAIRS = 8
+
+
+def fill(system: Raftcache, keys: list[bytes], ends: float | None) -> int:
+    """Writes the keys, to expire at the monotonic time `ends`. Returns the anonymous memory of the largest node."""
+
+    def batch(at: int) -> tuple[int, bytes]:
+        ttl_ms = None if ends is None else int((ends - time.monotonic()) * 1000)
+        puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms) for key in keys[at : at + PUTS_PER_BATCH]]
+        return 0, framed(
+            kv_pb2.BatchRequest(operations=[kv_pb2.Operation(put=put) for put in puts]).SerializeToString()
+        )
+
+    run_unary([system.leader()], BATCH, map(batch, range(0, len(keys), PUTS_PER_BATCH)), outstanding=4, seconds=600.0)
+    if stored(system) != len(keys):
+        raise RuntimeError(f"{stored(system):,} of {len(keys):,} keys are stored")
+    return max(usage.memory(pid).anonymous for pid in system.processes().values())
+
+
+def stored(system: Raftcache) -> int:
+    """Keys, expired ones included."""
+    return next(shard.keys for shard in system.cluster.info().shards if shard.shard == SHARD)
+
+
+def p99_ms(system: Raftcache, other: Raftcache) -> float:
+    """Of puts at 64 outstanding."""
+    for node, resting in zip(system.cluster.nodes, other.cluster.nodes, strict=True):
+        node.resume()
+        resting.pause()
+    system.cluster.wait_leaders()
+    puts = random_requests(system, "put", keys_of(1_000, 10**8))[1]
+    plan = Plan(1, 2.0, 0.0, system.cluster.root, lambda _: None)
+    unary(system, plan, "", PUT, puts, 64, seconds=0.5)
+    return unary(system, plan, "", PUT, puts, 64).p99_us / 1000
+
+
+def main(count: int) -> None:
+    keys = random.Random(SEED).sample(keys_of(count), count)
+    with (
+        scratch_directory(TOP / "build") as scratch,
+        raftcache_cluster(scratch / "plain") as plain,
+        raftcache_cluster(scratch / "timed") as timed,
+    ):
+        ends = time.monotonic() + 30 + count * SECONDS_PER_KEY
+        memory = fill(timed, keys, ends)
+        say(f"kill -9 of all to serving again: {footprint.restart_all(timed, keys[-1]):.1f} s")
+        say(f"anonymous memory: {(memory - fill(plain, keys, None)) / count:.0f} bytes a key more than without a TTL")
+        time.sleep(max(0.0, ends + 1 - time.monotonic()))
+        compare(
+            "p99 of puts; while keys expire, ms", PAIRS, partial(p99_ms, plain, timed), partial(p99_ms, timed, plain)
+        )
+        p99_ms(timed, plain)
+        say(f"{stored(timed):,} keys are left at the end")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if sys.argv[1:] else 1_000_000)
