@@ -15,7 +15,6 @@ from typing import Final
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.kv.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
 from raftcache.node.agenda import Agenda
-from raftcache.node.api import Request
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.own_proposals import OwnProposals
 from raftcache.node.places import Places
@@ -116,18 +115,19 @@ class Expiry:
             return
         namespace = next((name[0] for name in held if name is not None), DEFAULT_NAMESPACE)
         names = [name for name in held if name is None or name[0] == namespace][:RENEWALS_PER_ENTRY]
-        reads = [read for name in names for read in held.pop(name)]
         self._renewing.add(replica)
         if full := self._no_room():
-            self._on_renewed(replica, reads, StorageFull(full))
+            self._on_renewed(replica, names, StorageFull(full))
         else:
             renew = Renew(replica.raft.term, [name[1] for name in names if name is not None], namespace)
-            self._proposals.propose(replica.shard, renew, partial(self._on_renewed, replica, reads))
+            self._proposals.propose(replica.shard, renew, partial(self._on_renewed, replica, names))
 
-    def _on_renewed(self, replica: Replica, reads: list[Request], outcome: Result | RaftCacheError) -> None:
+    def _on_renewed(
+        self, replica: Replica, names: list[tuple[int, bytes] | None], outcome: Result | RaftCacheError
+    ) -> None:
         self._renewing.discard(replica)
-        # The others were sent elsewhere when the replica lost its state.
-        reads = [read for read in reads if read.replica == replica.replica_id and not replica.stopped]
+        # With those that came meanwhile: most need no entry of their own.
+        reads = [read for name in names for read in replica.reads.held.pop(name, [])]
         if isinstance(outcome, RaftCacheError):
             refusal = (
                 outcome

@@ -6,6 +6,7 @@ from typing import Literal, TypeAlias
 from faults.checkers.bank import check_bank
 from faults.checkers.calls import by_key
 from faults.checkers.counter import check_counter
+from faults.checkers.expiry import check_expiry
 from faults.checkers.form import check_form
 from faults.checkers.objects import check_list, check_register
 from faults.checkers.sessions import check_sessions
@@ -34,6 +35,8 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
     verdicts = [check_form(history)]
     if any(op.ok and op.index is not None for op in history):
         verdicts.append(check_index_order(history))
+    if any(op.op == "write_ttl" for op in history):
+        return [*verdicts, check_expiry(history)]
     claimed = any(op.ok and (op.index is not None or op.revision is not None) for op in history)
     things = things_of(history)
     if claimed and set(things.values()) - {"set"}:

@@ -5,6 +5,7 @@ A workload is one class: `step` is one thing that one client does, `finish` read
 """
 
 from faults.workloads.bank import Bank
+from faults.workloads.expiring import Expiring
 from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
 from faults.workloads.registers import Registers, Sessions, StaleReads
@@ -19,4 +20,5 @@ WORKLOADS: dict[str, type[Workload]] = {
     "set": Sets,
     "stale": StaleReads,
     "sessions": Sessions,
+    "ttl": Expiring,
 }

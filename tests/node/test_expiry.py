@@ -1,0 +1,251 @@
+"""Keys with a TTL in a cluster: never early, never back, and on time whatever happens to leaders and wall clocks."""
+
+import pytest
+
+from raftcache.errors import StorageFull, UnsupportedVersion
+from raftcache.feature_level import BASE, NEWEST
+from raftcache.kv.operations import Get, GetResult, Put, PutMany, SessionStamp, TimeToLive, TtlKind
+from raftcache.kv.slots import SHARD_WIDE
+from raftcache.node.api import Consistency, Request
+from raftcache.node.expiry import REMOVALS_PER_TICK
+from raftcache.node.kinds import KIND_TIME
+from tests.node.nodes import SHARD, Asked, Node, Nodes, administer
+
+KEY = b"k"
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+WEEK_MS = 7 * DAY_MS
+
+
+@pytest.fixture
+def nodes() -> Nodes:
+    """Led by node 1."""
+    nodes = Nodes(3)
+    for node in nodes:
+        node.clock.jump_wall_ms(1_800_000_000_000 - node.clock.wall_ms())
+    nodes.make_leader(nodes[3])
+    nodes.make_leader(nodes[1])
+    return nodes
+
+
+def put(nodes: Nodes, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
+    """Returns when."""
+    asked = nodes.ask(nodes.lead(), Put(KEY, b"v", ttl_ms=ttl_ms, ttl_kind=kind))
+    nodes.until(lambda: bool(asked.replies), "the put")
+    assert not isinstance(asked.result, Exception), asked.result
+    return now_ms(nodes)
+
+
+def now_ms(nodes: Nodes) -> int:
+    return nodes[1].clock.monotonic_ns() // 1_000_000
+
+
+def advance(nodes: Nodes, ms: int) -> None:
+    """Without a tick."""
+    for node in nodes:
+        node.clock.advance_ms(ms)
+
+
+def left_ms(nodes: Nodes, asked: Asked | None = None) -> int | None:
+    asked = asked or nodes.ask(nodes.lead(), TimeToLive(KEY))
+    nodes.until(lambda: bool(asked.replies), "the read")
+    assert isinstance(asked.result, GetResult), asked.result
+    return asked.result.entry and asked.result.entry.ttl_ms
+
+
+def late_ms(nodes: Nodes, ends_ms: int) -> int:
+    """By how much the key will outlive `ends_ms`; negative: it expires early."""
+    return (left_ms(nodes) or 0) + now_ms(nodes) - ends_ms
+
+
+def records(node: Node) -> int:
+    machine = node.replica().machine
+    assert machine is not None
+    return machine.record_count
+
+
+def test_read_of_a_due_key_waits_for_the_log(nodes: Nodes) -> None:
+    """Only the leader's clock has reached the time: without the entry, the next leader would bring the key back."""
+    put(nodes, 50)
+    nodes[1].clock.advance_ms(49)
+    last = nodes[1].replica().raft.last_index
+    assert (1, last) == (left_ms(nodes), nodes[1].replica().raft.last_index)
+    nodes[1].clock.advance_ms(1)
+    assert (None, last + 1) == (left_ms(nodes), nodes[1].replica().raft.last_index)
+    nodes.make_leader(nodes[2])
+    assert left_ms(nodes) is None
+
+
+def test_idle_shard_keeps_time_while_leaders_crash(nodes: Nodes) -> None:
+    """Every node restarts, and every wall clock is wrong."""
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for _ in range(6):
+        nodes.tick(45)
+        leader = nodes.lead()
+        leader.crash()
+        leader.clock.jump_wall_ms(DAY_MS)
+        leader.start()
+        assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_restarted_leader_takes_the_time_from_who_stayed(nodes: Nodes) -> None:
+    """Its own estimate lacks the time since the last entry."""
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    nodes.tick(50)
+    nodes[2].crash()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+@pytest.mark.parametrize(
+    ("set_ms", "late"),
+    [
+        ((0, 0, 0), 0),
+        ((DAY_MS, 0, 0), 0),
+        ((0, -DAY_MS, 0), 0),
+        ((DAY_MS, DAY_MS, 0), -DAY_MS),
+        ((-DAY_MS, -DAY_MS, 0), HOUR_MS),
+    ],
+    ids=["right", "one ahead", "one back", "majority ahead", "majority back"],
+)
+@pytest.mark.parametrize("end", [Node.crash, Node.stop])
+def test_outage_of_all_counts_by_the_median_wall_clock(nodes: Nodes, end, set_ms: tuple[int, ...], late: int) -> None:  # type: ignore[no-untyped-def]
+    """The table in docs/using/expiry.md."""
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    for node, difference_ms in zip(nodes, set_ms, strict=True):
+        end(node)
+        node.clock.jump_wall_ms(difference_ms)
+    advance(nodes, HOUR_MS)
+    for node in nodes:
+        node.start()
+    assert late <= late_ms(nodes, ends_ms) <= late + 3_000
+
+
+@pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
+@pytest.mark.parametrize("two_before", [False, True])
+def test_one_wrong_clock_of_two_expires_nothing_early(nodes: Nodes, wrong_ms: int, two_before: bool) -> None:
+    """With the third node away before or after the outage, nobody can tell which of the two is right."""
+    nodes[2].clock.jump_wall_ms(wrong_ms)
+    if two_before:
+        nodes[3].crash()
+    nodes.make_leader(nodes[2])
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    for node in list(nodes)[: 2 if two_before else 3]:
+        node.crash()
+    for node in list(nodes)[: 3 if two_before else 2]:
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 3_000
+
+
+def test_time_of_day_is_the_majoritys(nodes: Nodes) -> None:
+    """Not the leader's own."""
+    nodes[2].clock.jump_wall_ms(DAY_MS)
+    nodes.make_leader(nodes[2])
+    ends_ms = now_ms(nodes) + HOUR_MS
+    put(nodes, nodes[1].clock.wall_ms() + HOUR_MS, TtlKind.UNTIL)
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_leader_asks_for_the_time_until_it_is_told(nodes: Nodes) -> None:
+    """Its writes wait meanwhile."""
+    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    asked = nodes.put(nodes.make_leader(nodes[2]), KEY)
+    nodes.tick(3)
+    assert not asked.replies
+    nodes.hold_calls = lambda call: False
+    nodes.until(lambda: bool(asked.replies), "the put", ticks=15)
+    assert 0 == left_ms(nodes)
+
+
+@pytest.mark.parametrize("consistency", Consistency)
+def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: Nodes, consistency: Consistency) -> None:
+    """None while 0.9 of it is left, one for all who ask at the same time; the next leader knows of it."""
+    put(nodes, 5_000, TtlKind.SLIDING)
+    raft = nodes[1].replica().raft
+    nodes.tick(5)
+    last = raft.last_index
+    assert (4_500, last) == (left_ms(nodes, nodes.get(nodes[2], KEY, consistency=consistency)), raft.last_index)
+    nodes.tick()
+    assert (4_400, last) == (left_ms(nodes), raft.last_index)
+    reads = [nodes.get(nodes[2], KEY, consistency=consistency, run=False) for _ in range(20)]
+    nodes.run()
+    ends_ms = now_ms(nodes) + 5_000
+    assert ({5_000}, last + 1) == ({left_ms(nodes, read) for read in reads}, raft.last_index)
+    nodes[1].crash()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_stale_read_goes_by_shard_time(nodes: Nodes) -> None:
+    """Carried on by a replica that is cut off, whatever its wall clock says."""
+    put(nodes, 1_000)
+    nodes.tick(3)
+    nodes.isolate(nodes[3])
+    nodes[3].clock.jump_wall_ms(DAY_MS)
+    assert 700 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+    nodes.tick(7)
+    assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE)) is None
+
+
+def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: Nodes) -> None:
+    """One that is young enough answers by itself."""
+    nodes.tick(3)
+    nodes.isolate(nodes[3])
+    put(nodes, HOUR_MS)
+    nodes.tick(5)
+    nodes.heal()
+    old, new = (nodes.ask(nodes[3], Get(KEY, max_age_ms=ms), consistency=Consistency.STALE) for ms in (2_000, 300))
+    assert left_ms(nodes, old) is None
+    assert left_ms(nodes, new) is not None
+
+
+def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -> None:
+    """By a leader that has restarted since they were written, and has collected its index from the records."""
+    keys = [b"%d" % number for number in range(4 * REMOVALS_PER_TICK)]
+    nodes.ask(nodes[1], PutMany(keys, keys, 5_000), shard=SHARD)
+    nodes.tick(3)
+    nodes[2].stop()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    nodes.until(lambda: records(nodes[2]) < len(keys), "the first removals")
+    assert len(keys) - REMOVALS_PER_TICK == records(nodes[2])
+    nodes.until(lambda: not any(map(records, nodes)), "all to be removed", ticks=8)
+
+
+def test_removal_keeps_up_with_clients(nodes: Nodes) -> None:
+    """They create keys faster than the base rate removes them."""
+    for round_ in range(6):
+        keys = [b"%d.%d" % (round_, number) for number in range(2 * REMOVALS_PER_TICK)]
+        nodes.ask(nodes[1], PutMany(keys, keys, 1), shard=SHARD)
+        nodes.tick()
+    assert 0 == records(nodes[1])
+
+
+def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: Nodes) -> None:
+    """The last room is for elections."""
+    put(nodes, 5)
+    room = nodes[1].engine.room
+    room.refusing, room.refusing_deletes = "full", True
+    advance(nodes, 5)
+    assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
+
+
+def test_ttl_waits_for_the_feature_level_which_sets_the_clock() -> None:
+    """Also a batch under a session, which takes another way."""
+    nodes = Nodes(3, init=False)
+    nodes.init(1, feature_level=BASE)
+    leader = nodes.lead()
+    nodes.put(leader, KEY)
+    assert isinstance(nodes.ask(leader, Put(KEY, b"", ttl_ms=1)).result, UnsupportedVersion)
+    run = Asked(
+        Request(None, PutMany([KEY], [b""], 1), SHARD_WIDE, 1 << 62, SHARD, SessionStamp(1, 1, 1), here_only=True)
+    )
+    leader.engine.submit([run.request], run)
+    nodes.run()
+    assert isinstance(run.result, UnsupportedVersion)
+    administer(nodes, leader.administration.raise_feature_level())
+    nodes.until(lambda: {NEWEST} == {node.engine.feature_level for node in nodes}, "all to know the level")
+    assert 0 == late_ms(nodes, put(nodes, HOUR_MS) + HOUR_MS)
+    machine = nodes.lead().replica().machine
+    assert machine is not None
+    assert abs(machine.clock_ms - leader.clock.wall_ms()) <= 100
