@@ -3,16 +3,17 @@
 A flow's result is what the method returns; several flows are pages of an iterator.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, overload
 
 from raftcache.client.arguments import whole
 from raftcache.client.batch import BatchRun
 from raftcache.client.course import Core, Course
+from raftcache.client.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.expiry import Duration
 from raftcache.client.flows import NO_SLOT, adopt, is_stale, perform
 from raftcache.client.keys import bounds_of
-from raftcache.client.ops import SCAN, SHARD_MAP, Operation, age_of, entry_of, get
+from raftcache.client.ops import DELETE_RANGE, RANDOM_KEY, SCAN, SHARD_MAP, Operation, age_of, entry_of, get
 from raftcache.client.options import Consistency
 from raftcache.client.results import Entry, Outcome, Pong, ShardMap, Value
 from raftcache.client.routes import shard_map_of
@@ -116,6 +117,51 @@ def count(
         found += response.count
         last = not request.page_token
     return found
+
+
+def delete_range(
+    core: Core,
+    *,
+    prefix: str | bytes | None = None,
+    start: str | bytes | None = None,
+    end: str | bytes | None = None,
+    progress: Callable[[int], object] | None = None,
+    timeout: float | None = None,
+) -> Flow[int]:
+    """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile stay.
+
+    Not atomic: it works in small steps, each with the whole `timeout`, and tells `progress` the number so far. The number lacks
+    the keys of steps whose answer was lost. A range needs a bound: `start=bytes(1)` means every key.
+
+    Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
+    """
+    lo, hi = bounds_of(prefix, start, end)
+    request, deleted = kv_pb2.DeleteRangeRequest(lo=lo, hi=hi), 0
+    response: kv_pb2.DeleteRangeResponse
+    while True:
+        try:
+            # Like a read, a step may be repeated without a session.
+            course = Course(core, timeout)
+            response = yield from perform(core, course, DELETE_RANGE, request, NO_SLOT, writes=False, stale=False)
+        except RaftCacheError as error:
+            refused = error.definite and error.attempts == 1 and not isinstance(error, DeadlineExceeded | ClientClosed)
+            if not request.token or (refused and not deleted):
+                raise
+            halfway = f"the range delete stopped after {deleted} keys or more; repeat it for the rest: {error.message}"
+            raise course.marked(AmbiguousResult(halfway)) from error
+        deleted += response.deleted
+        if progress is not None and response.deleted:
+            progress(deleted)
+        if not response.next_token:
+            return deleted
+        request.token = response.next_token
+
+
+def random_key(core: Core, *, timeout: float | None = None) -> Flow[bytes | None]:
+    """One of all keys, each about equally likely; None if there is none. Asks every shard."""
+    request = kv_pb2.RandomKeyRequest()
+    response = yield from perform(core, Course(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False)
+    return response.key or None
 
 
 def shard_map(core: Core, *, timeout: float | None = None) -> Flow[ShardMap]:

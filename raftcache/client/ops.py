@@ -491,6 +491,8 @@ def age_of(age_ms: int) -> float:
 # --- Other methods of the service -----------------------------------------------------------------------------------
 
 SCAN = Method(f"{SERVICE}/Scan", kv_pb2.ScanResponse.FromString)
+DELETE_RANGE = Method(f"{SERVICE}/DeleteRange", kv_pb2.DeleteRangeResponse.FromString)
+RANDOM_KEY = Method(f"{SERVICE}/RandomKey", kv_pb2.RandomKeyResponse.FromString)
 BATCH = Method(f"{SERVICE}/Batch", kv_pb2.BatchResponse.FromString)
 OPEN_SESSION = Method(f"{SERVICE}/OpenSession", kv_pb2.OpenSessionResponse.FromString)
 CLOSE_SESSION = Method(f"{SERVICE}/CloseSession", kv_pb2.CloseSessionResponse.FromString)

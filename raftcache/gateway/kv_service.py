@@ -22,6 +22,7 @@ from raftcache.gateway.gateway import Gateway, parse
 from raftcache.gateway.pipeline import Pipeline
 from raftcache.gateway.plain_requests import plain_key, plain_put
 from raftcache.gateway.puts import Part, put_batch
+from raftcache.gateway.ranges import RoundsCall, delete_range, random_key
 from raftcache.gateway.replies import REPLY_BYTES_DEFAULT, fitted, reply_bytes_max
 from raftcache.gateway.routes import RoutingTable
 from raftcache.gateway.scan import ScanCall, client_shard
@@ -147,6 +148,12 @@ class _Attachment:
     def _scan(self, call: Call, deadline_ns: int) -> None:
         ScanCall(self._gateway, call, self._answer).begin(deadline_ns)
 
+    def _delete_range(self, call: Call, deadline_ns: int) -> None:
+        RoundsCall(self._gateway, call, delete_range(self._gateway, call), deadline_ns, self._answer).begin()
+
+    def _random_key(self, call: Call, deadline_ns: int) -> None:
+        RoundsCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._answer).begin()
+
     def _batch(self, call: Call, deadline_ns: int) -> None:
         gateway = self._gateway
         puts = put_batch(gateway, call, deadline_ns)
@@ -207,6 +214,8 @@ class _Attachment:
 
 _OTHERS: Final[dict[str, Callable[[_Attachment, Call, int], None]]] = {
     f"/{SERVICE}/Scan": _Attachment._scan,
+    f"/{SERVICE}/DeleteRange": _Attachment._delete_range,
+    f"/{SERVICE}/RandomKey": _Attachment._random_key,
     f"/{SERVICE}/Batch": _Attachment._batch,
     f"/{SERVICE}/OpenSession": _Attachment._open_session,
     f"/{SERVICE}/CloseSession": _Attachment._close_session,

@@ -129,9 +129,7 @@ class ScanCall:
         if request.HasField("shard"):
             shards = [client_shard(self._gateway, request.shard)]
         else:
-            shards = [route.shard for route in self._gateway.routes.table().shards]
-            if not shards:
-                raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
+            shards = all_shards(self._gateway)
         if not request.page_token:
             return dict.fromkeys(shards, request.lo)
         kind, places = _decode_token(request.page_token)
@@ -185,6 +183,14 @@ def merge(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[list[Key
         if position and (position >= limit or size > bytes_max):
             return entries[:position], entry.key
     return entries, horizon or b""
+
+
+def all_shards(gateway: Gateway) -> list[ShardId]:
+    """The shards that hold keys. Raises: `Unavailable` if there is none."""
+    shards = [route.shard for route in gateway.routes.table().shards]
+    if not shards:
+        raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
+    return shards
 
 
 def client_shard(gateway: Gateway, number: int) -> ShardId:

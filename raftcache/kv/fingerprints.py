@@ -32,6 +32,8 @@ BLOCK_KEYS = 32
 """In a new block. Smaller ones take more memory: 2 bytes a key and some 150 a block."""
 BLOCK_KEYS_MAX = 4 * BLOCK_KEYS
 """A block that is full is read and cut into new ones. A longer one would make scans dearer, which read two of them."""
+PICK_BLOCKS_MAX = 256
+"""That `pick` counts. Of more it takes every n-th, from a random one on: such samples hold nearly equal numbers of keys."""
 
 
 class Fingerprints:
@@ -126,6 +128,19 @@ class Fingerprints:
     def _count_removed(self, start: bytes, count: int) -> None:
         total = self._removed[start] = self._removed.get(start, 0) + count
         self.removed_together = max(self.removed_together, total)
+
+    def pick(self, lo: bytes, hi: bytes, draw: int) -> bytes:
+        """One of the covered keys in `[lo, hi)`, by a large random number; `lo` if it finds none. Raises: `Corruption`."""
+        first, last = bisect_right(self._starts, lo) - 1, bisect_left(self._starts, hi) - 1
+        stride = (last - first) // PICK_BLOCKS_MAX + 1
+        blocks = list(range(first + draw % stride, last + 1, stride))
+        counts = [len(self._marks[at]) if first < at < last else len(_between(self._read(at), lo, hi)) for at in blocks]
+        rank = draw // stride % max(1, sum(counts))
+        for at, count in zip(blocks, counts, strict=True):
+            if rank < count:
+                return _between(self._read(at), lo, hi)[rank]
+            rank -= count
+        return lo
 
     def _read(self, at: int) -> list[bytes]:
         """The keys of a block. Raises: `Corruption` where they are not what was written."""

@@ -50,6 +50,7 @@ from raftcache.kv.operations import (
     SYSTEM_NAMESPACE,
     CloseSession,
     Command,
+    DeleteMany,
     Failure,
     Get,
     GetResult,
@@ -57,6 +58,7 @@ from raftcache.kv.operations import (
     KeyUpkeep,
     OpenSession,
     Operation,
+    PickKey,
     Put,
     PutMany,
     PutManyResult,
@@ -484,6 +486,8 @@ class Machine:
             result = operation.evaluate(Evaluation(self._keys, namespace))
             result.revision = self._keys.revision
             return result
+        if isinstance(operation, PickKey):
+            return self.namespaces.absence(operation.namespace) or operation.read(self._keys)
         assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
@@ -543,6 +547,8 @@ class Machine:
         match operation:
             case PutMany():
                 return keys.put_what_fits(operation.keys, operation.values, operation.ttl_ms, operation.namespace)
+            case DeleteMany():
+                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
             case KeyUpkeep():
                 if operation.term == self._term:
                     operation.carry_out(keys)

@@ -82,7 +82,7 @@ class PutManyResult:
 
 @dataclass(slots=True)
 class IncrementResult:
-    """`value` is the number after an increment, or the length after an append."""
+    """`value` is the number after an increment, the length after an append, or how many keys were deleted."""
 
     revision: Revision
     value: int

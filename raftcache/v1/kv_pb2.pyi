@@ -868,6 +868,122 @@ class ScanResponse(_message.Message):
 Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
 
 @_typing.final
+class DeleteRangeRequest(_message.Message):
+    """One step in deleting the keys in `[lo, hi)`. Call it until `next_token` is empty.
+
+    The first call deletes nothing: it fixes the moment. All keys that exist then are deleted, and keys that are created later
+    stay. So a step may be repeated after any error, at any node. The whole is not atomic.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LO_FIELD_NUMBER: _builtins.int
+    HI_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    lo: _builtins.bytes
+    """The first key; empty: from the start. A range without any bound is refused: for every key, send one zero byte."""
+    hi: _builtins.bytes
+    """The first key that is not included; empty: to the end."""
+    limit: _builtins.int
+    """Maximum keys of this step; 0 or more than 256: 256."""
+    token: _builtins.bytes
+    """The `next_token` of the step before, with the same range; empty for the first."""
+    namespace: _builtins.int
+    """As in ScanRequest."""
+    def __init__(
+        self,
+        *,
+        lo: _builtins.bytes = ...,
+        hi: _builtins.bytes = ...,
+        limit: _builtins.int = ...,
+        token: _builtins.bytes = ...,
+        namespace: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hi", b"hi", "limit", b"limit", "lo", b"lo", "namespace", b"namespace", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteRangeRequest: _TypeAlias = DeleteRangeRequest  # noqa: Y015
+
+@_typing.final
+class DeleteRangeResponse(_message.Message):
+    """The answer to DeleteRange."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: _builtins.int
+    NEXT_TOKEN_FIELD_NUMBER: _builtins.int
+    SHARDS_LEFT_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    """Keys that this step deleted."""
+    next_token: _builtins.bytes
+    """Takes the next step; empty after the last. Opaque; it does not expire."""
+    shards_left: _builtins.int
+    """Shards that are not done yet."""
+    def __init__(
+        self,
+        *,
+        deleted: _builtins.int = ...,
+        next_token: _builtins.bytes = ...,
+        shards_left: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "next_token", b"next_token", "shards_left", b"shards_left"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteRangeResponse: _TypeAlias = DeleteRangeResponse  # noqa: Y015
+
+@_typing.final
+class RandomKeyRequest(_message.Message):
+    """Chooses one of all keys, each about equally likely."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.int
+    """As in ScanRequest."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RandomKeyRequest: _TypeAlias = RandomKeyRequest  # noqa: Y015
+
+@_typing.final
+class RandomKeyResponse(_message.Message):
+    """The answer to RandomKey."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Empty if there is no key."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RandomKeyResponse: _TypeAlias = RandomKeyResponse  # noqa: Y015
+
+@_typing.final
 class TransactionRequest(_message.Message):
     """Runs `then` if all conditions hold, else `otherwise`, atomically and at one revision. All keys must share a slot: give them
     a common part in braces, as in `{user7}.name` and `{user7}.mail`.

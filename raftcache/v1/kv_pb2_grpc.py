@@ -81,6 +81,16 @@ class KvServiceStub(object):
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.ScanRequest.SerializeToString,
                 response_deserializer=raftcache_dot_v1_dot_kv__pb2.ScanResponse.FromString,
                 _registered_method=True)
+        self.DeleteRange = channel.unary_unary(
+                '/raftcache.v1.KvService/DeleteRange',
+                request_serializer=raftcache_dot_v1_dot_kv__pb2.DeleteRangeRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_kv__pb2.DeleteRangeResponse.FromString,
+                _registered_method=True)
+        self.RandomKey = channel.unary_unary(
+                '/raftcache.v1.KvService/RandomKey',
+                request_serializer=raftcache_dot_v1_dot_kv__pb2.RandomKeyRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_kv__pb2.RandomKeyResponse.FromString,
+                _registered_method=True)
         self.Transaction = channel.unary_unary(
                 '/raftcache.v1.KvService/Transaction',
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.TransactionRequest.SerializeToString,
@@ -180,6 +190,20 @@ class KvServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteRange(self, request, context):
+        """Takes one step in deleting a range of keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RandomKey(self, request, context):
+        """Returns a random key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Transaction(self, request, context):
         """Compares, then runs one of two lists of operations, atomically. All keys must share a slot.
         """
@@ -271,6 +295,16 @@ def add_KvServiceServicer_to_server(servicer, server):
                     servicer.Scan,
                     request_deserializer=raftcache_dot_v1_dot_kv__pb2.ScanRequest.FromString,
                     response_serializer=raftcache_dot_v1_dot_kv__pb2.ScanResponse.SerializeToString,
+            ),
+            'DeleteRange': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteRange,
+                    request_deserializer=raftcache_dot_v1_dot_kv__pb2.DeleteRangeRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_kv__pb2.DeleteRangeResponse.SerializeToString,
+            ),
+            'RandomKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.RandomKey,
+                    request_deserializer=raftcache_dot_v1_dot_kv__pb2.RandomKeyRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_kv__pb2.RandomKeyResponse.SerializeToString,
             ),
             'Transaction': grpc.unary_unary_rpc_method_handler(
                     servicer.Transaction,
@@ -547,6 +581,60 @@ class KvService(object):
             '/raftcache.v1.KvService/Scan',
             raftcache_dot_v1_dot_kv__pb2.ScanRequest.SerializeToString,
             raftcache_dot_v1_dot_kv__pb2.ScanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteRange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/DeleteRange',
+            raftcache_dot_v1_dot_kv__pb2.DeleteRangeRequest.SerializeToString,
+            raftcache_dot_v1_dot_kv__pb2.DeleteRangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RandomKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/RandomKey',
+            raftcache_dot_v1_dot_kv__pb2.RandomKeyRequest.SerializeToString,
+            raftcache_dot_v1_dot_kv__pb2.RandomKeyResponse.FromString,
             options,
             channel_credentials,
             insecure,

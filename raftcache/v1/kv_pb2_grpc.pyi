@@ -68,6 +68,10 @@ class KvServiceStub:
     """Tells how long a key has left to live."""
     Scan: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]
     """Reads one page of a range of keys, in key order."""
+    DeleteRange: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]
+    """Takes one step in deleting a range of keys."""
+    RandomKey: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]
+    """Returns a random key."""
     Transaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
     OpenSession: _grpc.UnaryUnaryMultiCallable[_kv_pb2.OpenSessionRequest, _kv_pb2.OpenSessionResponse]
@@ -108,6 +112,10 @@ class KvServiceAsyncStub(KvServiceStub):
     """Tells how long a key has left to live."""
     Scan: _aio.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]  # type: ignore[assignment]
     """Reads one page of a range of keys, in key order."""
+    DeleteRange: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]  # type: ignore[assignment]
+    """Takes one step in deleting a range of keys."""
+    RandomKey: _aio.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]  # type: ignore[assignment]
+    """Returns a random key."""
     Transaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]  # type: ignore[assignment]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
     OpenSession: _aio.UnaryUnaryMultiCallable[_kv_pb2.OpenSessionRequest, _kv_pb2.OpenSessionResponse]  # type: ignore[assignment]
@@ -199,6 +207,22 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ScanResponse, _abc.Awaitable[_kv_pb2.ScanResponse]]:
         """Reads one page of a range of keys, in key order."""
+
+    @_abc_1.abstractmethod
+    def DeleteRange(
+        self,
+        request: _kv_pb2.DeleteRangeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.DeleteRangeResponse, _abc.Awaitable[_kv_pb2.DeleteRangeResponse]]:
+        """Takes one step in deleting a range of keys."""
+
+    @_abc_1.abstractmethod
+    def RandomKey(
+        self,
+        request: _kv_pb2.RandomKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.RandomKeyResponse, _abc.Awaitable[_kv_pb2.RandomKeyResponse]]:
+        """Returns a random key."""
 
     @_abc_1.abstractmethod
     def Transaction(

@@ -15,7 +15,7 @@ from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Te
 from raftcache.kv.codec import PutRun, encode_batch, run_of
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.machine import Machine
-from raftcache.kv.operations import Command, Failure, Get, PutMany, Result, Scan
+from raftcache.kv.operations import Command, Failure, PutMany, Result
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.api import ClusterInfo, Consistency, NodeInfo, ReplicaInfo, Reply, ReplySink, Request, ShardInfo
 from raftcache.node.directory import split_slots
@@ -94,7 +94,7 @@ class MemoryNode:
         assert machine is not None
         result: Result | RaftCacheError
         operation = request.operation
-        if isinstance(operation, (Get, Scan)):
+        if not operation.writes():
             result = machine.read(operation, request.slot)
         else:
             command: Command | PutRun = Command(operation, request.slot, request.stamp)

@@ -39,6 +39,8 @@ REPLIES: dict[str, type[Message]] = {
     "CompareAndSwap": kv_pb2.CompareAndSwapResponse,
     "Increment": kv_pb2.IncrementResponse,
     "Scan": kv_pb2.ScanResponse,
+    "DeleteRange": kv_pb2.DeleteRangeResponse,
+    "RandomKey": kv_pb2.RandomKeyResponse,
     "Transaction": kv_pb2.TransactionResponse,
     "OpenSession": kv_pb2.OpenSessionResponse,
     "CloseSession": kv_pb2.CloseSessionResponse,

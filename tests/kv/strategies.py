@@ -12,6 +12,7 @@ from raftcache.kv.operations import (
     Condition,
     ConditionKind,
     Delete,
+    DeleteMany,
     Expire,
     Failure,
     Get,
@@ -21,6 +22,7 @@ from raftcache.kv.operations import (
     KeyEntry,
     OpenSession,
     Operation,
+    PickKey,
     Put,
     PutMany,
     PutManyResult,
@@ -64,14 +66,18 @@ INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES, RESERVED, TTL_KIND
 APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.integers(0, 2**24))
 TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 UPKEEP = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
+MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
+PICKS = st.builds(PickKey, U64, NAMESPACES)
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
 BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)
 TRANSACTIONS = st.builds(Transaction, OWN_CONDITIONS, BRANCHES, BRANCHES, NAMESPACES)
 RANGES = st.lists(st.tuples(st.integers(0, 65535), st.integers(0, 65535)), max_size=4).map(tuple)
 SYSTEM = st.builds(OpenSession) | st.builds(CloseSession, U64) | st.builds(SetOwnership, RANGES, U64)
 
-WRITES = PUTS | MANY_PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES | TRANSACTIONS | SYSTEM | UPKEEP
-OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS
+WRITES = (
+    PUTS | MANY_PUTS | DELETES | MANY_DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES | TRANSACTIONS | SYSTEM | UPKEEP
+)
+OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS | PICKS
 STAMPS = st.builds(SessionStamp, U64, U64, U64)
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)
 

@@ -16,6 +16,7 @@ from raftcache.kv.operations.increment import Increment
 from raftcache.kv.operations.namespaces import Purge, SetNamespaces
 from raftcache.kv.operations.operation import Access, Command, KeyOperation, Operation, list_operations
 from raftcache.kv.operations.put import Put, PutMany
+from raftcache.kv.operations.ranges import DeleteMany, PickKey
 from raftcache.kv.operations.scan import Scan
 from raftcache.kv.operations.system import CloseSession, OpenSession, SetOwnership
 from raftcache.kv.operations.touch import TimeToLive, Touch
@@ -49,6 +50,7 @@ __all__ = [
     "Condition",
     "ConditionKind",
     "Delete",
+    "DeleteMany",
     "Expire",
     "Failure",
     "Get",
@@ -60,6 +62,7 @@ __all__ = [
     "KeyUpkeep",
     "OpenSession",
     "Operation",
+    "PickKey",
     "Purge",
     "Put",
     "PutMany",
@@ -103,5 +106,7 @@ list_operations(
         18: TimeToLive,
         35: SetNamespaces,
         36: Purge,
+        45: DeleteMany,
+        46: PickKey,
     }
 )
