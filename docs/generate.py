@@ -35,6 +35,7 @@ def pages() -> dict[Path, str]:
             {
                 "raftcache/v1/kv.proto": "Calls",
                 "raftcache/v1/types.proto": "Shared types",
+                "raftcache/v1/watch.proto": "Watching",
                 "raftcache/v1/shard_map.proto": "Shard map",
             },
         ),
@@ -61,7 +62,7 @@ def python_reference() -> str:
     classes = [each for each in exported if isinstance(each, type)]
     records = [each for each in classes if dataclasses.is_dataclass(each) and each is not raftcache.Condition]
     errors = [each for each in classes if issubclass(each, RaftCacheError)]
-    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline)
+    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.AsyncWatch)
     modules = {"ops": raftcache.ops, "when": raftcache.when}
     parts = [
         "# Python reference\n\nEverything that `import raftcache` offers. How to use it: [Python](python.md).\n",

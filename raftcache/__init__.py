@@ -17,10 +17,12 @@ _HOMES = {
         *("CasResult", "DeleteResult", "Entry", "NodeInfo", "Pong", "PutResult", "ShardInfo", "ShardMap", "TxnResult"),
     ),
     "raftcache.client.sync_client": ("Client",),
+    "raftcache.client.watch": ("AsyncWatch", "Event", "Watch"),
     "raftcache.client.when": ("Condition",),
     "raftcache.errors": (
         *(
             "BatchTooLarge",
+            "Compacted",
             "ConfigError",
             "Corruption",
             "CrossSlot",

@@ -21,8 +21,12 @@ from raftcache.client.results import ShardInfo as ShardInfo
 from raftcache.client.results import ShardMap as ShardMap
 from raftcache.client.results import TxnResult as TxnResult
 from raftcache.client.sync_client import Client as Client
+from raftcache.client.watch import AsyncWatch as AsyncWatch
+from raftcache.client.watch import Event as Event
+from raftcache.client.watch import Watch as Watch
 from raftcache.client.when import Condition as Condition
 from raftcache.errors import BatchTooLarge as BatchTooLarge
+from raftcache.errors import Compacted as Compacted
 from raftcache.errors import ConfigError as ConfigError
 from raftcache.errors import Corruption as Corruption
 from raftcache.errors import CrossSlot as CrossSlot

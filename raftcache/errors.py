@@ -155,6 +155,16 @@ class SessionWindow(RaftCacheError):
     definite = True
 
 
+class Compacted(RaftCacheError):
+    """The changes after a watcher's position are no longer kept. List the keys again, then watch from this error's `position`."""
+
+    reason = "COMPACTED"
+    definite = True
+
+    position: str = ""
+    """Added by the client library."""
+
+
 class PreconditionFailed(RaftCacheError):
     """An administrative request was refused by a safety check; the message says why, with the failure tolerance."""
 

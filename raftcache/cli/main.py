@@ -38,6 +38,7 @@ COMMANDS: Table = {
         "scan": ("raftcache.cli.scan:scan", "List keys and values, in key order."),
         "del-range": ("raftcache.cli.ranges:delete_range", "Delete the keys with a prefix, or in a range."),
         "random-key": ("raftcache.cli.ranges:random_key", "Show a random key."),
+        "watch": ("raftcache.cli.watch:watch", "Show the changes of keys as they happen."),
         "cas": ("raftcache.cli.data:cas", "Replace a value if it is the expected one."),
         "incr": ("raftcache.cli.data:incr", "Add to a number."),
         "append": ("raftcache.cli.data:append", "Add bytes to the end of a value."),

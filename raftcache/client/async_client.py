@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections.abc import Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -10,10 +11,12 @@ from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.errors import ClientClosed
 from raftcache.client.methods import AsyncMethods
 from raftcache.client.options import DEFAULT_WINDOW, Configured
+from raftcache.client.results import EventKind
 
 if TYPE_CHECKING:
     # As in `sync_client`.
     from raftcache.client.pipelines import AsyncPipeline
+    from raftcache.client.watch import AsyncWatch
 
 _PREVIOUS: list[AsyncDriver] = []
 """Drivers of loops that have ended, and of a process that this one was forked from: never used again, and never let go of,
@@ -32,6 +35,28 @@ class AsyncClient(AsyncMethods, Configured):
 
     _driver: AsyncDriver | None = None
     _closed = False
+
+    def watch(
+        self,
+        key: str | bytes | None = None,
+        *,
+        prefix: str | bytes | None = None,
+        start: str | bytes | None = None,
+        end: str | bytes | None = None,
+        position: str | None = None,
+        previous: bool = False,
+        kinds: Iterable[EventKind] = (),
+        timeout: float | None = None,
+    ) -> "AsyncWatch":
+        """The changes of a key, a prefix or the range `[start, end)`, for use in an `async with` block: see `AsyncWatch`.
+
+        It begins now, or after the `position` of an earlier watch. `previous` adds what was stored before; `kinds` selects events.
+        `timeout` is how long it looks for a node that serves it, each time that it has to.
+        """
+        from raftcache.client.watch import AsyncWatch, watch_request
+
+        create = watch_request(key, (prefix, start, end), position, previous, kinds)
+        return AsyncWatch(self._here(), create, self._options.timeout_of(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "AsyncPipeline":
         """A stream of operations, for use in an `async with` block: see `AsyncPipeline`. `timeout` is each operation's."""

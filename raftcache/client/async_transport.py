@@ -73,6 +73,10 @@ class AsyncTransport:
         channels = self._channels or await self.opened()
         return MessageStream(channels.open_stream(endpoint, method.path, cluster), method)
 
+    async def channels(self) -> Channels:
+        """The channels themselves. Raises: `ConfigError`, `ClientClosed`."""
+        return self._channels or await self.opened()
+
     async def close(self) -> None:
         """Closes all connections; calls in flight end."""
         self._closed = True

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
-from threading import Thread
+from threading import Semaphore, Thread
 from typing import Any, Final
 
 import grpc
@@ -34,6 +34,8 @@ from raftcache.wire import grpc_wire
 DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
 NEVER_CONNECTED: Final = "failed to connect to all addresses"
 """How gRPC's core begins the details of a call that found no connection, and so was never sent."""
+UNREAD_MESSAGES_MAX: Final = 64
+"""Of one stream; then the node has to wait. As many as a pipeline may have unanswered."""
 
 OPTIONS: Final = (
     # The other transport behaves alike: see `http2_connection` and `http2_channel`.
@@ -183,8 +185,10 @@ class _GrpcioByteStream:
         self._loop = asyncio.get_running_loop()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
         self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._room = Semaphore(UNREAD_MESSAGES_MAX)
         self._over = False
         self._call = method(iter(self._requests.get, None), metadata=metadata_of(cluster))
+        self._call.add_done_callback(lambda _: self._room.release(UNREAD_MESSAGES_MAX))
         Thread(target=self._read_all, name="raftcache-grpcio-reader", daemon=True).start()
 
     async def write(self, message: bytes) -> bool:
@@ -195,7 +199,9 @@ class _GrpcioByteStream:
         self._requests.put(None)
 
     async def read(self) -> bytes | None:
-        return None if self._over and self._responses.empty() else await self._responses.get()
+        message = None if self._over and self._responses.empty() else await self._responses.get()
+        self._room.release()
+        return message
 
     def cancel(self, why: str) -> None:
         if not self._over:
@@ -206,6 +212,7 @@ class _GrpcioByteStream:
         try:
             for message in self._call:
                 _tell(self._loop, self._responses.put_nowait, message)
+                self._room.acquire()
         except grpc.RpcError as error:
             failure = failure_of(self._endpoint, error)
         self.end()  # gRPC's thread waits for more

@@ -5,7 +5,7 @@ Revisions count the mutating commands of one *shard*; those of different shards 
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Generic, Literal, TypeAlias, TypeVar
 
 from raftcache.errors import RaftCacheError
 from raftcache.kv.slots import slot_of
@@ -100,6 +100,8 @@ OperationValue: TypeAlias = Entry | PutResult | DeleteResult | CasResult | TxnRe
 """What one operation returns: a get `Entry | None`, an incr `int`."""
 Value = TypeVar("Value", Entry | None, PutResult, DeleteResult, CasResult, TxnResult, bool, int, float | None)
 """What operations of one kind return. Invariant: together they are `OperationValue`."""
+EventKind: TypeAlias = Literal["put", "delete", "expired", "evicted"]
+"""What a watcher is told of a key."""
 Outcome: TypeAlias = OperationValue | RaftCacheError
 """What became of one operation of a batch."""
 

@@ -1,6 +1,7 @@
 """`raftcache.Client`: how its methods (`methods.SyncMethods`) are run in programs with threads, and after a fork."""
 
 import os
+from collections.abc import Iterable
 from threading import Lock
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
@@ -9,11 +10,13 @@ from raftcache.client.arguments import whole
 from raftcache.client.errors import ClientClosed
 from raftcache.client.methods import SyncMethods
 from raftcache.client.options import DEFAULT_WINDOW, Configured
+from raftcache.client.results import EventKind
 from raftcache.client.sync_driver import SyncDriver, SyncTransport
 
 if TYPE_CHECKING:
     # Imported by who uses it: a command of one key does not pay for it.
     from raftcache.client.pipelines import Pipeline
+    from raftcache.client.watch import Watch
 
 T = TypeVar("T")
 
@@ -33,6 +36,28 @@ class Client(SyncMethods, Configured):
     `RaftCacheError`; writes raise `AmbiguousResult` where their outcome is not known, and any other error only if they
     certainly had no effect.
     """
+
+    def watch(
+        self,
+        key: str | bytes | None = None,
+        *,
+        prefix: str | bytes | None = None,
+        start: str | bytes | None = None,
+        end: str | bytes | None = None,
+        position: str | None = None,
+        previous: bool = False,
+        kinds: Iterable[EventKind] = (),
+        timeout: float | None = None,
+    ) -> "Watch":
+        """The changes of a key, a prefix or the range `[start, end)`, for use in a `with` block: see `Watch`.
+
+        It begins now, or after the `position` of an earlier watch. `previous` adds what was stored before; `kinds` selects events.
+        `timeout` is how long it looks for a node that serves it, each time that it has to.
+        """
+        from raftcache.client.watch import Watch, watch_request
+
+        create = watch_request(key, (prefix, start, end), position, previous, kinds)
+        return Watch(self._here(), create, self._options.timeout_of(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
         """A stream of operations, for use in a `with` block: see `Pipeline`. `timeout` is each operation's."""

@@ -213,6 +213,13 @@ class Storage:
         "so it is large from the start. At 90 % the shard refuses writes and goes on with reads and deletes; the last 10 % is for\n"
         "writes in flight.",
     )
+    watch_history_bytes: int = _size(
+        16 * MIB,
+        64 * KIB,
+        64 * GIB,
+        about="Memory for the recent changes of all shards, from which watchers resume. A change takes its key, its old and its new "
+        "value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
+    )
     memtable_bytes: int = _size(
         32 * MIB,
         64 * KIB,

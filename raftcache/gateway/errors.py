@@ -17,6 +17,7 @@ from grpc import StatusCode
 
 from raftcache.edge.handlers import Refusal
 from raftcache.errors import (
+    Compacted,
     ConfigError,
     Corruption,
     DataDirectoryInUse,
@@ -57,6 +58,7 @@ CODES: dict[type[RaftCacheError], StatusCode] = {
     DeadlineExpired: StatusCode.DEADLINE_EXCEEDED,
     SessionExpired: StatusCode.FAILED_PRECONDITION,
     SessionWindow: StatusCode.OUT_OF_RANGE,
+    Compacted: StatusCode.OUT_OF_RANGE,
     PreconditionFailed: StatusCode.FAILED_PRECONDITION,
     NamespaceNotFound: StatusCode.NOT_FOUND,
     QuotaExceeded: StatusCode.RESOURCE_EXHAUSTED,

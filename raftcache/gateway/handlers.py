@@ -1,5 +1,6 @@
 """Everything that a node offers to clients that speak gRPC."""
 
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.edge.handlers import Handlers
@@ -11,12 +12,16 @@ from raftcache.gateway.admin_service import AdminService
 from raftcache.gateway.errors import refusal_of
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.kv_service import PIPELINE, KvService
+from raftcache.gateway.watch import WATCH, WatchService
 from raftcache.node.api import Administration
+from raftcache.node.watches import Watches
 
 SERVICES: Final = (translation.SERVICE, admin_service.SERVICE)
 
 
-def handlers_of(gateway: Gateway, administration: Administration, health: Health) -> Handlers:
+def handlers_of(
+    gateway: Gateway, administration: Administration, health: Health, watches: Callable[[], Watches]
+) -> Handlers:
     """The key-value and the admin service, health and reflection."""
     kv = KvService(gateway)
     return Handlers(
@@ -24,5 +29,10 @@ def handlers_of(gateway: Gateway, administration: Administration, health: Health
         too_large=gateway.too_large,
         unary=dict.fromkeys(kv.unary_methods, kv),
         awaited=AdminService(administration, gateway).methods() | health.awaited(),
-        streams={PIPELINE: kv} | health.streams() | Reflection((*SERVICES, HEALTH)).streams(),
+        streams={
+            PIPELINE: kv,
+            WATCH: WatchService(gateway, watches),
+            **health.streams(),
+            **Reflection((*SERVICES, HEALTH)).streams(),
+        },
     )

@@ -37,8 +37,10 @@ from raftcache.node.kinds import (
     KIND_COMPARE,
     KIND_DIFFERS,
     KIND_FORWARD,
+    KIND_HISTORY,
     KIND_LEADER,
     KIND_TIME,
+    KIND_WATCHED,
     KIND_WILLING,
 )
 from raftcache.node.last_room import Taken
@@ -57,6 +59,7 @@ from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.timekeeping import Timekeeping
+from raftcache.node.watches import Watches
 from raftcache.raft.messages import (
     Append,
     Heartbeat,
@@ -115,6 +118,7 @@ class Engine:
         self.reconciler = Reconciler(
             surroundings, self.places, self.agenda, self.lifecycle, self.leaderships, self.shared_directory
         )
+        self.watches = Watches(surroundings, self.places, self.agenda, self.router.submit)
         self.answers: dict[int, OnRequest] = {
             KIND_FORWARD: self.router.on_forwarded,
             DIRECTORY.asked: at_once(self.shared_directory.on_asked),
@@ -123,6 +127,8 @@ class Engine:
             KIND_WILLING: at_once(self.leaderships.on_standing_asked),
             KIND_TIME: at_once(self.timekeeping.on_asked),
             KIND_COMPARE: self.comparison.on_asked,
+            KIND_HISTORY: self.watches.exchange.on_asked,
+            KIND_WATCHED: at_once(self.watches.exchange.on_watched),
             KIND_DIFFERS: self.comparison.on_differs,
         }
         """Which part answers which kind of request between nodes."""
@@ -216,6 +222,7 @@ class Engine:
                         passed_over[replica.replica_id] = replica
         self.log.finish_turn()
         self.requests.flush()
+        self.watches.turn()
         self.network.flush()
         if agenda.next_turn:
             # Each replica applies one page in a turn, so that I/O comes in between. The next turn follows at once.
@@ -289,6 +296,7 @@ class Engine:
         unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
         try:
             if ready is not None:
+                self.watches.histories.follow(replica)
                 replica.take(ready, now_ns)
             served = replica.serve_reads(now_ns, read_bytes_max)
             self.expiry.release_reads(replica)
@@ -416,11 +424,13 @@ class Engine:
             self.room.check()
             self._check_logs()
             self.log.keep_house()
+            self.watches.histories.keep_house()
             self.directory_copy.keep_house()
         self.lifecycle.tick()
         self.checkpointing.tick()
         self.comparison.tick()
         self.leaderships.tick()
+        self.watches.tick()
         self.reconciler.tick()
         self.shared_directory.tick()
         self.agenda.wake()

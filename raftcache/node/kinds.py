@@ -25,6 +25,10 @@ KIND_REQUIRE_LEVEL = 10
 """Promise that no release below this feature level starts on your data again. JSON; answered when that is durable."""
 KIND_TIME = 11
 """What time is it, by your wall clock and in the shard of this replica? See `timekeeping`."""
+KIND_HISTORY = 12
+"""What changed in this shard after this revision? See `history_exchange`."""
+KIND_WATCHED = 13
+"""Watchers wait at a follower of this shard: tell it of each commit at once."""
 KIND_IDENTIFY = 16
 """Who are you? Answered by identity and addresses. JSON."""
 KIND_INIT = 17

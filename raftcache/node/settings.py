@@ -33,6 +33,8 @@ class EngineSettings:
     """How long a request waits here for a leader before it is refused: two election rounds and a restart's margin."""
     memtable_bytes: int = 32 << 20
     """Memory for recent records of all shards, before they are stored: some 100,000 of 100 bytes."""
+    watch_history_bytes: int = 16 << 20
+    """Memory for recent changes of all shards: some 35,000 overwrites of 100 bytes."""
     log_bytes_per_checkpoint: int = 64 << 20
     """Bounds replay at restart: 64 MiB of 130-byte commands is about half a million, some 5 s."""
     trailing_log_bytes: int = 16 << 20

@@ -109,7 +109,7 @@ def fronts_of(
     )
     grpc = grpc_front(
         config.front.kind,
-        handlers_of(gateway, Administrator(host), health),
+        handlers_of(gateway, Administrator(host), health, lambda: host.running().watches),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )

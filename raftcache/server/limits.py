@@ -25,6 +25,7 @@ def engine_settings(config: Config) -> EngineSettings:
         frame_bytes_max=limits.frame_bytes_max,
         patience_ns=limits.patience_ms * NS_PER_MS,
         memtable_bytes=storage.memtable_bytes,
+        watch_history_bytes=storage.watch_history_bytes,
         log_bytes_per_checkpoint=storage.log_bytes_per_checkpoint,
         trailing_log_bytes=storage.trailing_log_bytes,
         log_bytes_max=storage.log_bytes_max,

@@ -23,6 +23,10 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
         wal_bytes=engine.wal.log_bytes,
         in_flight_requests=len(engine.requests),
         in_flight_bytes=engine.requests.bytes,
+        watchers=len(engine.watches.watchers),
+        watchers_too_slow=engine.watches.too_slow,
+        watchers_compacted=engine.watches.compacted,
+        watch_history_bytes=engine.watches.histories.held_bytes,
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
     )

@@ -191,6 +191,10 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.RPC_INFLIGHT_BYTES, lambda node: node.in_flight_bytes),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
+    (names.WATCHERS, lambda node: node.watchers),
+    (names.WATCHERS_TOO_SLOW, lambda node: node.watchers_too_slow),
+    (names.WATCHERS_COMPACTED, lambda node: node.watchers_compacted),
+    (names.WATCH_HISTORY_BYTES, lambda node: node.watch_history_bytes),
     (names.LOG_LINES_LOST, lambda node: node.log_lines_lost),
 )
 

@@ -271,6 +271,14 @@ RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations
 RPC_FORWARDED = _total("raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard.")
 RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 
+# Watch.
+WATCHERS = _gauge("raftcache_watchers", "Watchers that this node serves.")
+WATCHERS_TOO_SLOW = _total("raftcache_watchers_too_slow_total", "Watchers ended because they read nothing for 10 s.")
+WATCHERS_COMPACTED = _total("raftcache_watchers_compacted_total", "Watchers ended because their history was gone.")
+WATCH_HISTORY_BYTES = _gauge(
+    "raftcache_watch_history_bytes", "Memory of the recent changes that are kept for watchers."
+)
+
 # The interpreter. Missed heartbeats of a Python server are nearly always this.
 # 5 ms is what the benchmark allows under load; a bucket ends there, so that it can be told from the metric.
 LOOP_LAG = Metric(

@@ -58,6 +58,10 @@ class NodeSample:
     in_flight_bytes: int = 0
     forwarded: int = 0
     overloaded: int = 0
+    watchers: int = 0
+    watchers_too_slow: int = 0
+    watchers_compacted: int = 0
+    watch_history_bytes: int = 0
     log_lines_lost: int = 0
     certificate_expiries: Mapping[str, float] = field(default_factory=dict)
     """By port, seconds since 1970."""

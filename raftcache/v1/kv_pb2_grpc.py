@@ -5,6 +5,7 @@ import warnings
 
 from raftcache.v1 import kv_pb2 as raftcache_dot_v1_dot_kv__pb2
 from raftcache.v1 import shard_map_pb2 as raftcache_dot_v1_dot_shard__map__pb2
+from raftcache.v1 import watch_pb2 as raftcache_dot_v1_dot_watch__pb2
 
 GRPC_GENERATED_VERSION = '1.73.1'
 GRPC_VERSION = grpc.__version__
@@ -115,6 +116,11 @@ class KvServiceStub(object):
                 '/raftcache.v1.KvService/Pipeline',
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.PipelineRequest.SerializeToString,
                 response_deserializer=raftcache_dot_v1_dot_kv__pb2.PipelineResponse.FromString,
+                _registered_method=True)
+        self.Watch = channel.stream_stream(
+                '/raftcache.v1.KvService/Watch',
+                request_serializer=raftcache_dot_v1_dot_watch__pb2.WatchRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_watch__pb2.WatchResponse.FromString,
                 _registered_method=True)
         self.ShardMap = channel.unary_unary(
                 '/raftcache.v1.KvService/ShardMap',
@@ -241,6 +247,13 @@ class KvServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Watch(self, request_iterator, context):
+        """The changes of keys, for any number of watchers on one stream.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ShardMap(self, request, context):
         """The routing table, for clients that send each request to the leader of its shard.
         """
@@ -330,6 +343,11 @@ def add_KvServiceServicer_to_server(servicer, server):
                     servicer.Pipeline,
                     request_deserializer=raftcache_dot_v1_dot_kv__pb2.PipelineRequest.FromString,
                     response_serializer=raftcache_dot_v1_dot_kv__pb2.PipelineResponse.SerializeToString,
+            ),
+            'Watch': grpc.stream_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=raftcache_dot_v1_dot_watch__pb2.WatchRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_watch__pb2.WatchResponse.SerializeToString,
             ),
             'ShardMap': grpc.unary_unary_rpc_method_handler(
                     servicer.ShardMap,
@@ -770,6 +788,33 @@ class KvService(object):
             '/raftcache.v1.KvService/Pipeline',
             raftcache_dot_v1_dot_kv__pb2.PipelineRequest.SerializeToString,
             raftcache_dot_v1_dot_kv__pb2.PipelineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Watch(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftcache.v1.KvService/Watch',
+            raftcache_dot_v1_dot_watch__pb2.WatchRequest.SerializeToString,
+            raftcache_dot_v1_dot_watch__pb2.WatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

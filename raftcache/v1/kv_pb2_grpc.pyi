@@ -23,6 +23,7 @@ from collections import abc as _abc
 from grpc import aio as _aio
 from raftcache.v1 import kv_pb2 as _kv_pb2
 from raftcache.v1 import shard_map_pb2 as _shard_map_pb2
+from raftcache.v1 import watch_pb2 as _watch_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -86,6 +87,8 @@ class KvServiceStub:
     """A stream of batches. Operations on one slot take effect in the order in which they were sent; answers may arrive in
     another order. The server stops reading while too much is unanswered.
     """
+    Watch: _grpc.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]
+    """The changes of keys, for any number of watchers on one stream."""
     ShardMap: _grpc.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]
     """The routing table, for clients that send each request to the leader of its shard."""
 
@@ -130,6 +133,8 @@ class KvServiceAsyncStub(KvServiceStub):
     """A stream of batches. Operations on one slot take effect in the order in which they were sent; answers may arrive in
     another order. The server stops reading while too much is unanswered.
     """
+    Watch: _aio.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]  # type: ignore[assignment]
+    """The changes of keys, for any number of watchers on one stream."""
     ShardMap: _aio.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]  # type: ignore[assignment]
     """The routing table, for clients that send each request to the leader of its shard."""
 
@@ -267,6 +272,14 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         """A stream of batches. Operations on one slot take effect in the order in which they were sent; answers may arrive in
         another order. The server stops reading while too much is unanswered.
         """
+
+    @_abc_1.abstractmethod
+    def Watch(
+        self,
+        request_iterator: _MaybeAsyncIterator[_watch_pb2.WatchRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_watch_pb2.WatchResponse], _abc.AsyncIterator[_watch_pb2.WatchResponse]]:
+        """The changes of keys, for any number of watchers on one stream."""
 
     @_abc_1.abstractmethod
     def ShardMap(

@@ -25,6 +25,7 @@ from raftcache.v1 import types_pb2
 SYNC_OF_ASYNC = {
     "AsyncIterator[Entry]": "Iterator[Entry]",
     "AsyncPipeline": "Pipeline",
+    "AsyncWatch": "Watch",
     "asyncio.Future": "Future",
 }
 

@@ -54,7 +54,9 @@ class Bench:
             on_refused=lambda *what: self.refused.append(what),
             on_bug=self.bugs.append,
         )
-        handlers = handlers_of(self.gateway or self.node.gateway(SETTINGS), self.administration, self.health)
+        handlers = handlers_of(
+            self.gateway or self.node.gateway(SETTINGS), self.administration, self.health, self.node.watches
+        )
         self.front: Front = grpc_front(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
 
     async def start(self, tls: ClientPortTls | None = None) -> None:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from raftcache.clock import Clock
 from raftcache.edge.handlers import NO_DEADLINE, Answer, Call, Refusal
-from raftcache.errors import DeadlineExpired, RaftCacheError, WrongShard, error_of
+from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable, WrongShard, error_of
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.routes import Hint, NodeRoute, RoutingTable, ShardRoute
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
@@ -20,6 +20,7 @@ from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.api import ClusterInfo, Consistency, NodeInfo, ReplicaInfo, Reply, ReplySink, Request, ShardInfo
 from raftcache.node.directory import split_slots
 from raftcache.node.results import deal_out
+from raftcache.node.watches import Watches
 from tests.simulation.clock import ManualClock
 from tests.simulation.records import MemoryRecords
 
@@ -141,6 +142,11 @@ class MemoryNode:
 
     def hint(self, shard: ShardId) -> Hint | None:
         return Hint(OTHER_ADDRESS, EPOCH) if shard in self.led_elsewhere else None
+
+    @staticmethod
+    def watches() -> Watches:
+        """It has no log to watch."""
+        raise Unavailable("this node keeps no history")
 
     def gateway(self, settings: GatewaySettings | None = None) -> Gateway:
         """A gateway over this node."""

@@ -108,7 +108,7 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
     """The services' descriptors and the handlers name the same methods."""
     from raftcache.admin.v1 import admin_pb2
 
-    handlers = handlers_of(MemoryNode().gateway(), MemoryAdministration(), Health(SERVICES))
+    handlers = handlers_of(MemoryNode().gateway(), MemoryAdministration(), Health(SERVICES), MemoryNode.watches)
     services = (
         kv_pb2.DESCRIPTOR.services_by_name["KvService"],
         admin_pb2.DESCRIPTOR.services_by_name["AdminService"],

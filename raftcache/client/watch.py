@@ -1,0 +1,265 @@
+"""`raftcache.Watch` and `raftcache.AsyncWatch`: the events of a `ResumingStream`, one by one.
+
+A `Watch`'s stream lives on the event loop of the client's own thread.
+"""
+
+import asyncio
+from collections.abc import Iterable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Self
+
+from raftcache.client.async_driver import AsyncDriver
+from raftcache.client.calls import ping
+from raftcache.client.channels import Channels
+from raftcache.client.course import Core
+from raftcache.client.errors import ClientClosed
+from raftcache.client.keys import bounds_of, encode_key
+from raftcache.client.ops import entry_of
+from raftcache.client.results import Entry, EventKind
+from raftcache.client.sync_driver import SyncDriver
+from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import InvalidRequest
+from raftcache.kv.position import Position
+from raftcache.kv.slots import slot_of
+from raftcache.v1 import watch_pb2
+
+_KINDS: Final[dict[watch_pb2.EventKind.ValueType, EventKind]] = {
+    watch_pb2.EVENT_KIND_PUT: "put",
+    watch_pb2.EVENT_KIND_DELETE: "delete",
+    watch_pb2.EVENT_KIND_EXPIRED: "expired",
+    watch_pb2.EVENT_KIND_EVICTED: "evicted",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """One change of one key."""
+
+    kind: EventKind
+    """`put`, `delete`, `expired` or `evicted`."""
+    key: bytes
+    revision: int
+    """The shard's revision. The changes of a transaction share one."""
+    shard: int
+    entry: Entry | None
+    """What is stored now; None unless it is a put. Events do not tell a key's `ttl`."""
+    previous: Entry | None
+    """What was stored before, if `previous` asked for it and the key existed."""
+
+    @property
+    def value(self) -> bytes | None:
+        """The new value; None if the key is gone."""
+        return None if self.entry is None else self.entry.value
+
+
+def watch_request(
+    key: str | bytes | None,
+    bounds: tuple[str | bytes | None, str | bytes | None, str | bytes | None],
+    position: str | None,
+    previous: bool,
+    kinds: Iterable[EventKind],
+) -> watch_pb2.WatchCreate:
+    """What the arguments of `watch` ask for; `bounds` are prefix, start and end. Raises: `TypeError`, `InvalidRequest`."""
+    create = watch_pb2.WatchCreate(position=position or "", previous=previous, progress_ms=PROGRESS_MS)
+    if key is None:
+        create.lo, create.hi = bounds_of(*bounds)
+    elif bounds == (None, None, None):
+        create.key = encode_key(key)
+    else:
+        raise TypeError("give either key, or prefix, or start and end")
+    wanted = set(kinds)
+    create.kinds.extend(number for number, kind in _KINDS.items() if kind in wanted)
+    if len(create.kinds) != len(wanted):
+        known = ", ".join(_KINDS.values())
+        raise InvalidRequest(f"kinds is a list out of {known}, and not {kinds!r}", metadata={"field": "kinds"})
+    return create
+
+
+class _Inbox:
+    """The events that have come, and how far the user has taken them."""
+
+    def __init__(self, core: Core, create: watch_pb2.WatchCreate, timeout: float) -> None:
+        self._stream = ResumingStream(core, create, timeout)
+        self._timeout = timeout
+        self._events: list[Event] = []
+        self._taken = 0
+        self._before = self._after = create.position
+        """The positions around `_events`."""
+        self._entered = self._closed = False
+
+    def _position(self) -> str:
+        if self._taken == len(self._events):
+            return self._after
+        position, unfinished = Position.decode(self._before), self._events[self._taken].revision
+        for event in self._events[: self._taken]:
+            if event.revision < unfinished:
+                position.advance(slot_of(event.key), event.revision)
+        return position.encode()
+
+    def _is_empty(self) -> bool:
+        if self._closed or not self._entered:
+            raise ClientClosed("the watch is not open: use it in a `with` block")
+        return self._taken == len(self._events)
+
+    def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
+        self._events = [_event_of(event, response.shard) for response in responses for event in response.events]
+        self._taken, self._before, self._after = 0, self._after, responses[-1].position
+        self._entered = True
+
+    def _take(self) -> Event:
+        self._taken += 1
+        return self._events[self._taken - 1]
+
+
+class Watch(_Inbox):
+    """The changes of some keys; made by `Client.watch`.
+
+        with rc.watch(prefix="config/") as watch:
+            for event in watch:
+                print(event.kind, event.key, event.value)
+
+    It has begun when the block is entered, so a scan inside the block misses nothing. It resumes by itself on any node, without a gap
+    or a duplicate. One thread reads it; any may close it.
+    """
+
+    def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
+        super().__init__(driver.core, create, timeout)
+        self._driver = driver
+        self._reading: Future[list[watch_pb2.WatchResponse]] | None = None
+
+    @property
+    def position(self) -> str:
+        """From where another watch goes on after the events taken so far. A revision that was taken in part comes again whole."""
+        return self._position()
+
+    def get(self, timeout: float | None = None) -> Event | None:
+        """The next event; None if there is none within `timeout` seconds.
+
+        Raises: `Compacted`; `Unavailable` if no node has served the watch for its own timeout: ask again to keep trying.
+        """
+        now_ns = self._driver.core.clock.monotonic_ns
+        began_ns = now_ns()
+        with suppress(TimeoutError):
+            while self._is_empty():
+                self._read(None if timeout is None else timeout - (now_ns() - began_ns) / NS_PER_SECOND)
+            return self._take()
+        return None
+
+    def close(self) -> None:
+        """Ends the watch, and a loop over it."""
+
+        async def close_stream(_: Channels) -> None:
+            self._stream.close()
+
+        if not self._closed:
+            self._closed = True
+            with suppress(ClientClosed):
+                self._driver.transport.begin(close_stream)
+
+    def __enter__(self) -> Self:
+        try:
+            if self._driver.core.routes.table is None:
+                self._driver.run(ping(self._driver.core, timeout=self._timeout))  # learns of the other nodes
+            self._read(None)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        try:
+            while self._is_empty():
+                self._read(None)
+        except ClientClosed:
+            if self._closed:
+                raise StopIteration from None
+            raise
+        return self._take()
+
+    def _read(self, timeout: float | None) -> None:
+        """Raises: `TimeoutError`; the read then goes on, for the next call."""
+        reading = self._reading = self._reading or self._driver.transport.begin(self._stream.read)
+        try:
+            reading.exception(timeout)
+        except CancelledError:
+            raise ClientClosed("the client is closed") from None
+        self._reading = None
+        self._fill(reading.result())
+
+
+class AsyncWatch(_Inbox):
+    """The changes of some keys; made by `AsyncClient.watch`.
+
+        async with rc.watch(prefix="config/") as watch:
+            async for event in watch:
+                print(event.kind, event.key, event.value)
+
+    As `Watch`. A task that is cancelled while it waits loses no event.
+    """
+
+    def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
+        super().__init__(driver.core, create, timeout)
+        self._driver = driver
+
+    @property
+    def position(self) -> str:
+        """As `Watch.position`."""
+        return self._position()
+
+    async def get(self, timeout: float | None = None) -> Event | None:  # noqa: ASYNC109 - as in `Watch`
+        """As `Watch.get`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self._is_empty():
+                    await self._read()
+            return self._take()
+        return None
+
+    async def close(self) -> None:
+        """As `Watch.close`."""
+        self._closed = True
+        self._stream.close()
+
+    async def __aenter__(self) -> Self:
+        try:
+            if self._driver.core.routes.table is None:
+                await self._driver.run(ping(self._driver.core, timeout=self._timeout))
+            await self._read()
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        try:
+            while self._is_empty():
+                await self._read()
+        except ClientClosed:
+            if self._closed:
+                raise StopAsyncIteration from None
+            raise
+        return self._take()
+
+    async def _read(self) -> None:
+        self._fill(await self._stream.read(await self._driver.transport.channels()))
+
+
+def _event_of(message: watch_pb2.WatchEvent, shard: int) -> Event:
+    entry = entry_of(message.entry) if message.HasField("entry") else None
+    previous = entry_of(message.previous) if message.HasField("previous") else None
+    return Event(_KINDS[message.kind], message.key, message.revision, shard, entry, previous)

@@ -1,0 +1,260 @@
+"""The watchers of a node, from their confirmation to their end.
+
+    open ──► each shard's leader tells its revision ──► created ──► events, progress marks ──► ended, with a position
+
+Rules of this file:
+- "now" is the revision of a linearizable read, however far the replica here lags. All watchers that wait share one read;
+- silence means that nothing happened. Where that is not known for an election timeout, watchers end as `Unavailable`;
+- a turn does a bounded amount of work for watchers, after the replies to requests have left.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from raftcache.errors import Compacted, Overloaded, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.feature_level import CACHE
+from raftcache.ids import ShardId
+from raftcache.kv.operations import Scan, ScanResult
+from raftcache.kv.position import Position, SlotRanges, bad_position
+from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.node.agenda import Agenda
+from raftcache.node.api import OneReply, Reply, ReplySink, Request
+from raftcache.node.feed import WATCHER_COST, Feed
+from raftcache.node.history import Histories
+from raftcache.node.history_exchange import HistoryExchange
+from raftcache.node.places import Places
+from raftcache.node.settings import MS
+from raftcache.node.surroundings import Surroundings
+from raftcache.node.watcher import Cursor, Selection, Watcher, WatchSink
+
+CURSORS_MAX: Final = 200_000
+"""A watcher of one key has one, any other has one for each shard: room for 10,000 prefixes over 16 shards."""
+COST_PER_TURN: Final = 32 * WATCHER_COST
+"""A write to one of many connections takes 160 us, so 32 hold the event loop for 5 ms."""
+PAUSE_NS_MAX: Final = 10_000 * MS
+"""A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
+
+
+class Watches:
+    """See the module. One per node; everything runs on the loop."""
+
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        places: Places,
+        agenda: Agenda,
+        submit: Callable[[Sequence[Request], ReplySink], None],
+    ) -> None:
+        self.histories = Histories(surroundings, places)
+        self.exchange = HistoryExchange(surroundings, places, self.histories)
+        self.watchers: dict[Watcher, None] = {}
+        self.too_slow = self.compacted = 0
+        """Watchers that were ended for these reasons."""
+        self._clock = surroundings.clock
+        self._patience_ns = surroundings.settings.patience_ns
+        self._places = places
+        self._agenda = agenda
+        self._submit = submit
+        self._cursors = 0
+        self._feeds: dict[ShardId, Feed] = {}
+        self._work: deque[Iterator[int]] = deque()
+        """Each yields what its steps cost."""
+        self._tending = False
+
+    # --- What a front asks --------------------------------------------------------------------------------------------
+
+    def open(self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0) -> Watcher:
+        """Begins to watch after a position, or from now. The sink is first called in a later turn.
+
+        Raises: `InvalidRequest`, `Overloaded`, `Unavailable`, `UnsupportedVersion`.
+        """
+        directory = self._places.directory
+        slots = self._slots_of(selection)
+        if directory.feature_level < CACHE:
+            raise UnsupportedVersion(
+                f"Watch needs feature level {CACHE}, and the cluster has {directory.feature_level}: "
+                "when all nodes run the new release, `raftcache upgrade` raises it"
+            )
+        if self._cursors + len(slots) > CURSORS_MAX:
+            raise Overloaded(f"this node serves {CURSORS_MAX} watchers, counted once per shard: use another node")
+        start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])
+        if start.cluster != directory.cluster:
+            raise bad_position("comes from another cluster")
+        watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
+        for shard, ranges in slots.items():
+            if shard in self._feeds and self._has_moved(self._feeds[shard]):
+                raise _moved(shard)
+            watcher.cursors.append(Cursor(watcher, shard, start.within(ranges), from_now=not position))
+        watcher.unconfirmed = len(slots)
+        self._cursors += len(slots)
+        self.watchers[watcher] = None
+        for cursor in watcher.cursors:
+            feed = self._feed_of(cursor.shard)
+            feed.watchers[watcher] = None
+            feed.unconfirmed.append(cursor)
+            self._ask_revision(feed)
+        return watcher
+
+    def resume(self, watcher: Watcher) -> None:
+        """Its sink has room again."""
+        while watcher.paused:
+            self._join(watcher.paused.pop())
+
+    def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
+        """Tells the sink, and forgets the watcher. May be called again."""
+        if watcher.over:
+            return
+        watcher.over = True
+        del self.watchers[watcher]
+        self._cursors -= len(watcher.cursors)
+        if isinstance(error, Compacted):
+            self.compacted += 1
+        for cursor in watcher.cursors:
+            feed = self._feeds[cursor.shard]
+            cursor.leave()
+            if isinstance(error, Compacted):
+                # A list that is read from now on includes everything up to here.
+                cursor.revision = feed.newest
+            del feed.watchers[watcher]
+            if not feed.watchers:
+                del self._feeds[cursor.shard]
+        position = watcher.position()
+        watcher.cursors, watcher.paused = [], []
+        watcher.sink.ended(error, position)
+
+    # --- To the confirmation ------------------------------------------------------------------------------------------
+
+    def _slots_of(self, selection: Selection) -> dict[ShardId, SlotRanges]:
+        """Where its keys may lie. Raises: `Unavailable`."""
+        if selection.is_one_key():
+            slot = slot_of(selection.lo)
+            if self._places.owner(slot) >= 0:
+                return {self._places.owner(slot): ((slot, slot + 1),)}
+        else:
+            shards = self._places.directory.shards.values()
+            if sum([hi - lo for shard in shards for lo, hi in shard.ranges]) == SLOT_COUNT:
+                return {shard.shard: shard.ranges for shard in shards if shard.ranges}
+        raise Unavailable("some slots have no shard, by the newest directory that this node has")
+
+    def _feed_of(self, shard: ShardId) -> Feed:
+        if shard not in self._feeds:
+            ranges = self._places.directory.shards[shard].ranges
+            self._feeds[shard] = Feed(shard, ranges, self._clock, self.histories, self.exchange, self._wake)
+            self.exchange.want_commits(shard)
+        return self._feeds[shard]
+
+    def _ask_revision(self, feed: Feed) -> None:
+        if feed.confirming or not feed.unconfirmed:
+            return
+        cursors = feed.unconfirmed
+        feed.unconfirmed, feed.confirming = [], True
+        deadline_ns = self._clock.monotonic_ns() + self._patience_ns
+        request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=feed.shard)
+        self._submit([request], OneReply(lambda reply: self._begin(self._confirm(feed, cursors, reply))))
+
+    def _confirm(self, feed: Feed, cursors: list[Cursor], reply: Reply) -> Iterator[int]:
+        result = reply.result
+        for cursor in cursors:
+            watcher = cursor.watcher
+            if not isinstance(result, ScanResult):
+                self.end(watcher, Unavailable(f"shard {feed.shard} does not tell its revision: {result}"))
+            elif cursor.start_max > result.revision:
+                self.end(watcher, bad_position(f"lies ahead of shard {feed.shard}, which is at {result.revision}"))
+            elif not watcher.over:
+                feed.newest = max(feed.newest, result.revision)
+                if cursor.from_now:
+                    cursor.revision = result.revision
+                watcher.unconfirmed -= 1
+                if not watcher.unconfirmed:
+                    self._create(watcher)
+            yield WATCHER_COST
+        feed.confirming = False
+        self._ask_revision(feed)
+
+    def _create(self, watcher: Watcher) -> None:
+        for cursor in watcher.cursors:
+            self._join(cursor)
+        watcher.progress_due_ns = self._clock.monotonic_ns() + watcher.progress_ns
+        watcher.sink.created(watcher.position())
+
+    def _join(self, cursor: Cursor) -> None:
+        feed = self._feeds[cursor.shard]
+        feed.joining.append(cursor)
+        self._wake(feed)
+
+    # --- Turns and ticks ----------------------------------------------------------------------------------------------
+
+    def turn(self) -> None:
+        """Passes on what was applied, as far as one turn may."""
+        while self.histories.grown:
+            shard = self.histories.grown.pop()
+            self.exchange.release(shard)
+            if shard in self._feeds:
+                self._enlist(self._feeds[shard])
+        spent = 0
+        while self._work and spent < COST_PER_TURN:
+            cost = next(self._work[0], None)
+            if cost is None:
+                self._work.popleft()
+            else:
+                spent += cost
+        if self._work:
+            self._work.rotate(-1)
+            self._agenda.wake()
+        self.histories.trim()
+
+    def tick(self) -> None:
+        """Sends progress marks, and ends the watchers that cannot be served."""
+        self.exchange.tick()
+        if self.watchers and not self._tending:
+            self._tending = True
+            self._begin(self._tend())
+
+    def _tend(self) -> Iterator[int]:
+        for feed in list(self._feeds.values()):
+            moved = self._has_moved(feed)
+            if moved or not feed.tick(self._clock.monotonic_ns()):
+                for watcher in list(feed.watchers):
+                    self.end(watcher, _moved(feed.shard) if moved else _silent(feed.shard))
+                    yield WATCHER_COST
+        now_ns = self._clock.monotonic_ns()
+        for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
+            if watcher.paused and now_ns - watcher.paused_ns > PAUSE_NS_MAX:
+                self.too_slow += 1
+                self.end(watcher, Overloaded("the watcher does not read its events: resume from its position"))
+                yield WATCHER_COST
+            elif watcher.progress_ns and 0 < watcher.progress_due_ns <= now_ns and not watcher.over:
+                watcher.progress_due_ns = now_ns + watcher.progress_ns
+                if watcher.sink.has_room():
+                    watcher.sink.progressed(watcher.position())
+                    yield WATCHER_COST
+        self._tending = False
+
+    def _has_moved(self, feed: Feed) -> bool:
+        listed = self._places.directory.shards.get(feed.shard)
+        return listed is None or listed.ranges != feed.ranges
+
+    def _enlist(self, feed: Feed) -> None:
+        if not feed.working:
+            feed.working = True
+            self._work.append(feed.work(self.end))
+
+    def _wake(self, feed: Feed) -> None:
+        self._enlist(feed)
+        self._agenda.wake()
+
+    def _begin(self, work: Iterator[int]) -> None:
+        self._work.append(work)
+        self._agenda.wake()
+
+
+def _moved(shard: ShardId) -> Unavailable:
+    return Unavailable(f"shard {shard} has other slots now: resume from the position", metadata={"shard": str(shard)})
+
+
+def _silent(shard: ShardId) -> Unavailable:
+    return Unavailable(
+        f"this node has heard no leader of shard {shard} for an election timeout: resume from the position, on any node",
+        metadata={"shard": str(shard)},
+    )

@@ -1,0 +1,99 @@
+"""`watch` of both clients against a real cluster."""
+
+import asyncio
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+
+import pytest
+
+from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
+from raftcache.client.options import Transport
+from tests.client.conftest import PATIENCE_SECONDS
+from tests.support.cluster import Cluster, wait_until
+
+
+@pytest.fixture
+def name() -> str:
+    """A prefix of this test's own: the cluster is shared."""
+    return uuid.uuid4().hex[:12]
+
+
+def test_events_tell_what_happened(client: Client, name: str) -> None:
+    """Put, delete and expiry, with the value before and after."""
+    with client.watch(name, previous=True) as watch:
+        assert watch.get(timeout=0.001) is None
+        client.put(name, b"1")
+        client.delete(name)
+        client.put(name, b"2", ttl=0.001)
+        told = [(event.kind, event.value, event.previous and event.previous.value) for event in islice(watch, 4)]
+    assert [("put", b"1", None), ("delete", None, b"1"), ("put", b"2", None), ("expired", None, b"2")] == told
+
+
+async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
+    """Programs put timeouts around their waits."""
+    keys = {f"{name}{number}".encode() for number in range(10)}
+    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+        async with rc.watch(prefix=name) as watch, asyncio.TaskGroup() as tasks:
+            for key in keys:
+                tasks.create_task(rc.put(key, b""))
+            while keys:
+                if event := await watch.get(timeout=0.001):
+                    keys.remove(event.key)
+        assert [] == [event async for event in watch]
+
+
+def test_the_position_is_exact_after_each_revision(client: Client, name: str) -> None:
+    """Also in the middle of a response; half a transaction comes again."""
+    a, b, c, d = (f"{{{name}}}{letter}" for letter in "abcd")
+    with client.watch(prefix=f"{{{name}}}") as watch:
+        position = watch.position
+    client.put(a, b"")
+    client.txn([], then=[ops.put(b, b""), ops.put(c, b"")])
+    client.put(d, b"")
+    for expected in ([a], [b], [b, c], [d]):
+        with client.watch(prefix=f"{{{name}}}", position=position) as watch:
+            assert expected == [event.key.decode() for event in islice(watch, len(expected))]
+        position = watch.position
+
+
+def test_fragments_are_put_together(client: Client, name: str) -> None:
+    """One revision may be larger than a response."""
+    with client.watch(prefix=f"{{{name}}}") as watch:
+        client.txn([], then=[ops.put(f"{{{name}}}{number}", bytes(600_000), ttl=1) for number in range(3)])
+        assert [600_000] * 3 == [len(event.value or b"") for event in islice(watch, 3)]
+
+
+def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: str) -> None:
+    """That is how a program stops the thread that watches; the node forgets the watcher."""
+    with ThreadPoolExecutor() as threads, client.watch(name) as watch:
+        loop = threads.submit(list, watch)
+        wait_until(lambda: watch._reading is not None, "the thread to wait")
+    assert [] == loop.result()
+    wait_until(lambda: not any(node.metric("raftcache_watchers") for node in cluster.nodes), "no watchers")
+
+
+def test_mistakes_are_named(client: Client) -> None:
+    """They are raised at once, and never retried."""
+    with pytest.raises(InvalidRequest, match="position is damaged"), client.watch(position="x"):
+        pass
+    with pytest.raises(InvalidRequest, match="kinds"):
+        client.watch(kinds="put")
+    with pytest.raises(TypeError, match="either"):
+        client.watch("a", prefix="b")
+    with pytest.raises(ClientClosed, match="with"):
+        next(client.watch("a"))
+
+
+def test_a_watch_outlives_its_node(cluster: Cluster, name: str) -> None:
+    """After kill -9 it goes on elsewhere with the writes that were made meanwhile, each once."""
+    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, rc.watch(name) as watch:
+        rc.incr(name)
+        assert b"1" == next(watch).value
+        node = next(node for node in cluster.nodes if node.address == watch._stream._endpoint)
+        node.kill()
+        try:
+            expected = [b"%d" % rc.incr(name) for _ in range(3)]
+            assert expected == [event.value for event in islice(watch, 3)]
+        finally:
+            cluster.restart(node)
