@@ -79,6 +79,10 @@ class Evaluation:
     def commit(self) -> None:
         """Make the command's changes."""
         writes, lifetimes = self.writes, self._lifetimes
+        if self._keys.rankings:
+            for key, entry in self._stored.items():
+                if entry is not None and key not in lifetimes:
+                    self._keys.count_use(entry, self._namespace, in_log=True)
         if writes:
             each = [lifetimes[key] for key in writes]
             self._keys.write(list(writes), list(writes.values()), self._namespace, together=True, lifetimes=each)

@@ -2,7 +2,7 @@
 
 Rules of this file:
 - `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
-  that prove absence, the usage of namespaces, the expiry index, and the list of changes for subscribers (`changes.py`);
+  that prove absence, the usage of namespaces, the expiry index, the rankings, and the list of changes for subscribers (`changes.py`);
 - an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
 - no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
 
@@ -33,12 +33,14 @@ from raftcache.kv.layout import (
     decode_record,
     encode_lifetime,
     expiry_of,
+    lease_of,
     seal,
 )
 from raftcache.kv.lifetime import FOREVER, Lifetime
 from raftcache.kv.memtable import Memtable
 from raftcache.kv.meta import Usage
-from raftcache.kv.namespaces import Namespaces
+from raftcache.kv.namespaces import Eviction, Namespaces
+from raftcache.kv.ranking import Ranking
 from raftcache.kv.results import Failure, KeyEntry, PutManyResult
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import PAGE_SLOTS, StateHash
@@ -67,6 +69,10 @@ class KeyTable:
         self.expiries = ExpiryIndex(records, [namespace for namespace, used in usage.items() if used.expiring])
         self.expiring = sum([used.expiring for used in usage.values()])
         """Keys with a TTL, of all namespaces."""
+        self.rankings: dict[int, Ranking] = {}
+        """By namespace, of those that evict by use. The node adds and removes them."""
+        self.hits: dict[int, list[bytes]] = {}
+        """Their keys that were read outside the log. The node takes them, and tells the other replicas."""
         self.clock_ms = 0
         """Shard time, as of the last entry."""
         self.time_of_day_ms = 0
@@ -161,6 +167,38 @@ class KeyTable:
         for position, key in enumerate(keys):
             size += footprint(len(key), len(values[position]))
         return self.namespaces.has_room(namespace, added_bytes=size, added_keys=len(keys))
+
+    # --- Eviction -----------------------------------------------------------------------------------------------------
+
+    def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
+        """The key was read: by every replica, if that was `in_log`."""
+        ranking = self.rankings.get(namespace)
+        if ranking is not None and not entry.lease:
+            ranking.written(entry.key)
+            if not in_log:
+                self.hits.setdefault(namespace, []).append(entry.key)
+
+    def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
+        """Remove keys, in order and at one revision, until the namespace fits into its share. Raises: as `get`.
+
+        A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one.
+        """
+        prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
+        needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
+        share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
+        for key in keys:
+            if used.keys <= share.keys_max and used.record_bytes <= share.bytes_max:
+                return
+            record_key = prefix + key
+            old = self._verified(record_key)
+            if old is None:
+                self.fingerprints.check_absent(record_key)
+                continue
+            expiry_ms = expiry_of(old)
+            if _unpack_head(old)[3] <= chosen_at and not lease_of(old) and (expiry_ms or not needs_ttl):
+                self.revision = revision
+                kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
+                self._replace(kind, namespace, key, record_key, slot_of(key), old, None)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -311,6 +349,11 @@ class KeyTable:
             used.keys += added
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
+            if new is None or lease_of(new):
+                ranking.discard(key)
+            else:
+                ranking.written(key)
         if self.changes is not None:
             self.changes.add(kind, namespace, key, self.revision, old, new)
 

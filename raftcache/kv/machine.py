@@ -216,6 +216,11 @@ class Machine:
         return self._keys.namespaces
 
     @property
+    def table(self) -> KeyTable:
+        """The keys, for whoever chooses victims. Only entries may write them."""
+        return self._keys
+
+    @property
     def record_count(self) -> int:
         """Keys in the shard, of all namespaces."""
         return self._keys.hashes.record_count()
@@ -481,7 +486,10 @@ class Machine:
             if absence := self._keys.namespaces.absence(namespace):
                 return absence
             if type(operation) is Get:
-                return GetResult(self._keys.revision, self._keys.get(key, namespace))
+                entry = self._keys.get(key, namespace)
+                if self._keys.rankings and entry is not None:
+                    self._keys.count_use(entry, namespace, in_log=False)
+                return GetResult(self._keys.revision, entry)
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
             result = operation.evaluate(Evaluation(self._keys, namespace))
             result.revision = self._keys.revision

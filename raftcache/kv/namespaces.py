@@ -6,7 +6,7 @@ all replicas refuse the same writes.
 Rules of this file:
 - a number is never used again. One below `Allotment.next_number` that is not listed was dropped; a higher one has not arrived yet;
 - without eviction a write is refused if it adds bytes or keys beyond the share. With eviction only a write that the whole namespace
-  could not hold is refused, and the leader removes the excess;
+  could not hold is refused, and the leader removes the excess; if it finds nothing to remove, the first rule holds;
 - the cluster's own namespaces, between the default one and `FIRST_NAMED`, have neither settings nor limits.
 """
 
@@ -28,7 +28,7 @@ UNLIMITED: Final = (1 << 62) - 1
 
 _ALLOTMENT = Struct(">QQQIH")
 _SHARE = Struct(">IQQBQQQB")
-_REMOVALS = Struct(">IQQ")
+_REMOVALS = Struct(">IQQ?")
 
 
 class Eviction(IntEnum):
@@ -110,7 +110,9 @@ class Activity:
 
     evictions: int = 0
     expirations: int = 0
-    """Keys removed, ever. These two are replicated; the others are this replica's own, since it loaded its state."""
+    """Keys removed, ever."""
+    exhausted: bool = False
+    """The leader found nothing to evict (`Evict`). These three are replicated; the others are this replica's own, since it loaded its state."""
     hits: int = 0
     misses: int = 0
     wanted_bytes: int = 0
@@ -130,6 +132,8 @@ class Namespaces:
         """Both by number, of the default namespace and the named ones."""
         self.limited: set[int] = set()
         """Those with a limit."""
+        self.evicting: dict[int, Eviction] = {}
+        """Those of them with a policy."""
         self.adopt(FIRST_ALLOTMENT)
 
     def adopt(self, allotment: Allotment) -> None:
@@ -138,6 +142,8 @@ class Namespaces:
         self.shares = {share.namespace.number: share for share in allotment.shares}
         self.activity = {number: self.activity.get(number) or Activity() for number in self.shares}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
+        policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
+        self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
         for number, share in self.shares.items():
             activity = self.activity[number]
             if activity.wanted_bytes <= share.bytes_max and activity.wanted_keys <= share.keys_max:
@@ -153,6 +159,16 @@ class Namespaces:
         """Bytes and keys that a namespace of `shares` holds beyond its share; negative where there is room."""
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max
+
+    def is_over(self, number: int) -> bool:
+        """Whether it has any excess."""
+        excess_bytes, excess_keys = self.excess(number)
+        return excess_bytes > 0 or excess_keys > 0
+
+    def capacity(self, number: int) -> int:
+        """How many keys of its mean size fit into its share. Fewer than it has, exactly if it `is_over`."""
+        share, used = self.shares[number], self.usage(number)
+        return min(share.keys_max, share.bytes_max * max(1, used.keys) // max(1, used.record_bytes))
 
     def is_dropped(self, number: int) -> bool:
         """Whether the namespace has existed, and does no more."""
@@ -175,7 +191,7 @@ class Namespaces:
     def has_room(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
         """Whether a write may add so much to a namespace of `shares`."""
         namespace = self.shares[number].namespace
-        if namespace.eviction is not Eviction.NONE:
+        if namespace.eviction is not Eviction.NONE and not (self.activity[number].exhausted and self.is_over(number)):
             return added_bytes <= namespace.bytes_max
         excess_bytes, excess_keys = self.excess(number)
         return added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys)
@@ -194,6 +210,12 @@ class Namespaces:
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
         if added_keys > 0 and activity.wanted_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
+        if number in self.evicting:
+            return Failure(
+                QuotaExceeded.reason,
+                f"namespace {name} is limited to {limit} {unit}, and this shard has no key left to evict: keys with a lease "
+                f"stay, and with --evict ttl those without a TTL. Delete keys, or raise --max-{unit}",
+            )
         return Failure(
             QuotaExceeded.reason,
             f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}, and borrows "
@@ -205,9 +227,11 @@ class Namespaces:
 
     def store(self, records: Records) -> None:
         """Writes nothing while there is nothing to tell: older releases refuse a state with this record."""
-        counted = [(number, of) for number, of in self.activity.items() if of.evictions or of.expirations]
+        counted = [
+            (number, of) for number, of in self.activity.items() if of.evictions or of.expirations or of.exhausted
+        ]
         if counted or self.allotment != FIRST_ALLOTMENT:
-            rows = [_REMOVALS.pack(number, of.evictions, of.expirations) for number, of in counted]
+            rows = [_REMOVALS.pack(number, of.evictions, of.expirations, of.exhausted) for number, of in counted]
             body = b"".join([bytes([META_VERSION]), self.allotment.encode(), *rows])
             records.put(NAMESPACES_KEY, seal(NAMESPACES_KEY, body))
 
@@ -218,7 +242,7 @@ class Namespaces:
         body = load_body(records, NAMESPACES_KEY)
         try:
             allotment, at = read_allotment(body, 1)
-            self.activity = {row[0]: Activity(row[1], row[2]) for row in _REMOVALS.iter_unpack(body[at:])}
+            self.activity = {row[0]: Activity(row[1], row[2], row[3]) for row in _REMOVALS.iter_unpack(body[at:])}
         except (struct_error, MalformedBytes) as error:
             raise damaged(NAMESPACES_KEY, body, f"has no namespaces: {error}") from error
         self.adopt(allotment)

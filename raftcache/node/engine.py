@@ -32,6 +32,7 @@ from raftcache.node.comparison import Comparison
 from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.node.directory_copy import DIRECTORY, DirectoryCopy
 from raftcache.node.disk_room import DiskRoom
+from raftcache.node.eviction import Evictions
 from raftcache.node.expiry import Expiry
 from raftcache.node.kinds import (
     KIND_COMPARE,
@@ -39,6 +40,8 @@ from raftcache.node.kinds import (
     KIND_FORWARD,
     KIND_HISTORY,
     KIND_LEADER,
+    KIND_RANKING,
+    KIND_READS,
     KIND_TIME,
     KIND_WATCHED,
     KIND_WILLING,
@@ -106,6 +109,9 @@ class Engine:
         self.leaderships = Leaderships(surroundings, self.places, self.agenda, self.log, self.room)
         self.lifecycle = Lifecycle(surroundings, self.places, self.agenda, self.log, self.requests)
         self.upkeep = StateUpkeep(surroundings, self.places, self.lifecycle)
+        self.evictions = Evictions(
+            surroundings, self.places, self.agenda, self.room, self.lifecycle, self.own_proposals
+        )
         self.snapshots = Snapshots(surroundings, self.places, self.agenda, on_messages=self.on_messages)
         self.checkpointing = Checkpointing(
             surroundings, self.places, self.log, self.lifecycle, self.leaderships, self.snapshots, self.upkeep
@@ -126,6 +132,8 @@ class Engine:
             KIND_LEADER: at_once(self.places.on_asked),
             KIND_WILLING: at_once(self.leaderships.on_standing_asked),
             KIND_TIME: at_once(self.timekeeping.on_asked),
+            KIND_READS: at_once(self.evictions.reads.on_told),
+            KIND_RANKING: self.evictions.rankings.on_asked,
             KIND_COMPARE: self.comparison.on_asked,
             KIND_HISTORY: self.watches.exchange.on_asked,
             KIND_WATCHED: at_once(self.watches.exchange.on_watched),
@@ -156,6 +164,7 @@ class Engine:
         self.log.close()
         self.requests.close()
         self.upkeep.close()
+        self.evictions.rankings.close()
         for replica in self.replicas.values():
             if replica.machine is not None and not replica.stopped:
                 # A state without its marker is rebuilt at the next start. An error here must not cost the others theirs.
@@ -240,6 +249,7 @@ class Engine:
             replica.freshness.wake(now_ns)
             leads = replica.leads
             if leads:
+                self.evictions.propose(replica)
                 if not self.log.syncing:
                     replica.propose(self.feature_level, now_ns)
                 elif replica.writes.queued:
@@ -300,6 +310,7 @@ class Engine:
                 replica.take(ready, now_ns)
             served = replica.serve_reads(now_ns, read_bytes_max)
             self.expiry.release_reads(replica)
+            self.evictions.served(replica)
             if replica.leads and not replica.knows_time:
                 self.timekeeping.begin(replica)
             if ready is not None and ready.committed:
@@ -417,6 +428,7 @@ class Engine:
         self.upkeep.tick()
         self.timekeeping.tick()
         self.expiry.tick()
+        self.evictions.tick()
         self.router.tick(now_ns)
         self.log.tick()
         if self._ticks % HOUSEKEEPING_TICKS == 0:

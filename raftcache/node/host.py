@@ -7,7 +7,7 @@
 Rules of this file:
 - the cluster id in the data directory makes a node a member. It is written *after* the first replicas are durable, so a node
   that died during `init` starts again from nothing;
-- a node without a cluster answers only the kinds of request from `KIND_IDENTIFY` on;
+- a node without a cluster answers only the `KINDS_WITHOUT_CLUSTER`;
 - each first member keeps the plan of its cluster, so that an interrupted `init` can be finished from any of them, with the same
   plan byte for byte;
 - an error in a request is its refusal. Nothing that another node sends can end this one.
@@ -45,6 +45,7 @@ from raftcache.node.kinds import (
     KIND_REQUIRE_LEVEL,
     KIND_STATUS,
     KIND_TRANSFER,
+    KINDS_WITHOUT_CLUSTER,
 )
 from raftcache.node.shared_document import unpack
 from raftcache.node.status import local_status
@@ -220,7 +221,7 @@ class Host:
         try:
             if answer is not None:
                 answer(from_node, payload, respond)
-            elif self.engine is None and kind < KIND_IDENTIFY:
+            elif self.engine is None and kind not in KINDS_WITHOUT_CLUSTER:
                 respond(b"")
             else:
                 respond(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {kind}")))

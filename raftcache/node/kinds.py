@@ -1,6 +1,6 @@
 """The kinds of requests between nodes, by number. Nodes of several releases use them: a number is never used again.
 
-From 16 on they are answered by nodes without a cluster, too."""
+From 16 to 31 they are answered by nodes without a cluster, too."""
 
 KIND_FORWARD = 1
 """A list of client requests for a shard that the receiver leads (`forwarding`)."""
@@ -35,3 +35,9 @@ KIND_INIT = 17
 """Become a first member of the new cluster with this first directory."""
 KIND_JOIN = 18
 """Become a node of the cluster with this directory, without replicas for now."""
+KIND_READS = 32
+"""These keys were read here (`shared_reads`). Answered by nothing."""
+KIND_RANKING = 33
+"""In which order would you evict the keys of this namespace? Answered page by page (`rankings`)."""
+
+KINDS_WITHOUT_CLUSTER = range(16, 32)

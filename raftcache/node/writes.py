@@ -21,6 +21,7 @@ from raftcache.kv.machine import Machine
 from raftcache.kv.operations import (
     CloseSession,
     Command,
+    Evict,
     Failure,
     OpenSession,
     Put,
@@ -59,6 +60,8 @@ class Writes:
     ) -> None:
         self.unplaced = False
         """The Raft core refused a proposal because it does not lead or hands over. The queue belongs to the next leader."""
+        self.evictions_only = False
+        """Eviction has fallen behind: all other writes wait."""
         self.failed = 0
         """Writes that were refused when they were proposed, or whose entry was replaced. A metric."""
         self._settings = surroundings.settings
@@ -83,8 +86,11 @@ class Writes:
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def offer(self, request: Request) -> None:
-        """Queues a write; the next `propose` takes it up."""
-        self._queue.append(request)
+        """Queues a write; the next `propose` takes it up. Evictions pass the others."""
+        if type(request.operation) is Evict:
+            self._queue.appendleft(request)
+        else:
+            self._queue.append(request)
 
     @property
     def queued(self) -> bool:
@@ -96,9 +102,12 @@ class Writes:
         current, limit = self._raft.term, self._settings.batches_in_flight_max
         if self.needs_time and self._time.settled_term != current and self._raft.role is Role.LEADER:
             return False
-        return bool(self._queue) and (
+        return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
+
+    def _has_next(self) -> bool:
+        return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
 
     def propose(self, machine: Machine, feature_level: int, now_ns: int) -> None:
         """Proposes the queue, with as many commands in each log entry as fit."""
@@ -139,7 +148,7 @@ class Writes:
         lone: Put | None = None
         puts: PutMany | None = None
         size = returned = opened = 0
-        while self._queue and size < settings.entry_bytes_max and len(batch) < settings.entry_commands_max:
+        while self._has_next() and size < settings.entry_bytes_max and len(batch) < settings.entry_commands_max:
             if returned >= REPLY_BYTES_PER_ENTRY:
                 break
             request = self._queue.popleft()

@@ -11,6 +11,7 @@ from raftcache.kv.operations.append import Append
 from raftcache.kv.operations.compare_and_swap import CompareAndSwap
 from raftcache.kv.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.kv.operations.delete import Delete
+from raftcache.kv.operations.evict import Evict
 from raftcache.kv.operations.get import Get
 from raftcache.kv.operations.increment import Increment
 from raftcache.kv.operations.namespaces import Purge, SetNamespaces
@@ -51,6 +52,7 @@ __all__ = [
     "ConditionKind",
     "Delete",
     "DeleteMany",
+    "Evict",
     "Expire",
     "Failure",
     "Get",
@@ -106,6 +108,7 @@ list_operations(
         18: TimeToLive,
         35: SetNamespaces,
         36: Purge,
+        40: Evict,
         45: DeleteMany,
         46: PickKey,
     }

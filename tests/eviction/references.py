@@ -1,0 +1,48 @@
+"""LRU and W-TinyLFU by the book: exact counts, one process, and a key is evicted at once. They share no code with the product."""
+
+from collections import Counter, OrderedDict
+
+
+def lru(requests: list[bytes], capacity: int) -> list[bool]:
+    """Which requests are hits."""
+    cache: OrderedDict[bytes, None] = OrderedDict()
+    hits = []
+    for key in requests:
+        hits.append(key in cache)
+        cache[key] = None
+        cache.move_to_end(key)
+        if len(cache) > capacity:
+            cache.popitem(last=False)
+    return hits
+
+
+def w_tiny_lfu(requests: list[bytes], capacity: int) -> list[bool]:
+    """The same with a window of 1 %, 80 % of the rest protected, and counts up to 15, halved after ten times the capacity."""
+    window_max = max(1, capacity // 100)
+    main_max = capacity - window_max
+    window, probation, protected = (OrderedDict[bytes, None]() for _ in range(3))
+    counts: Counter[bytes] = Counter()
+    hits, sample = [], 0
+    for key in requests:
+        counts[key] = min(15, counts[key] + 1)
+        sample += 1
+        if sample == 10 * capacity:
+            counts, sample = Counter({each: count // 2 for each, count in counts.items() if count > 1}), sample // 2
+        in_main = key in probation or key in protected
+        hits.append(in_main or key in window)
+        probation.pop(key, None)
+        segment = protected if in_main else window
+        segment[key] = None
+        segment.move_to_end(key)
+        if len(protected) > 0.8 * main_max:
+            probation[protected.popitem(last=False)[0]] = None
+        if len(window) > window_max:
+            candidate, _ = window.popitem(last=False)
+            probation[candidate] = None
+            if len(probation) + len(protected) > main_max:
+                victim = next(iter(probation))
+                del probation[victim if counts[candidate] > counts[victim] else candidate]
+    return hits
+
+
+REFERENCES = {"lru": lru, "lfu": w_tiny_lfu}
