@@ -73,6 +73,8 @@ class ExpiryIndex:
         self._orders: dict[int, ExpiryOrder] = {}
         self._uncovered = [(namespace, data_prefix(namespace)) for namespace in namespaces]
         """What `extend` has still to read: namespaces, each from a record key on."""
+        self.leased: set[tuple[int, bytes]] = set()
+        """Those that have a lease as well, with their namespaces."""
         self.added = 0
         """Keys that got a TTL and had none, since the state was loaded. Removal must keep up with them."""
 
@@ -82,6 +84,16 @@ class ExpiryIndex:
         if order is None:
             order = self._orders[namespace] = ExpiryOrder()
         return order
+
+    def evictable(self, namespace: int, through_ms: int, most: int) -> list[bytes]:
+        """`ExpiryOrder.first` of the keys without a lease."""
+        asked = most
+        while True:
+            found = self.of(namespace).first(through_ms, asked)
+            keys = [key for key in found if (namespace, key) not in self.leased] if self.leased else found
+            if len(keys) >= most or len(found) < asked:
+                return keys[:most]
+            asked *= 4
 
     def due(self, now_ms: int) -> list[int]:
         """The namespaces with keys that expire at `now_ms` or before."""
@@ -104,4 +116,6 @@ class ExpiryIndex:
             entry = decode_record(record_key, record)
             if entry.expiry_ms:
                 order.add(entry.expiry_ms, entry.key)
+                if entry.lease:
+                    self.leased.add((namespace, entry.key))
         del self._uncovered[0]

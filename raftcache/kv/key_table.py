@@ -349,6 +349,10 @@ class KeyTable:
             used.keys += added
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if new_expiry_ms and new is not None and lease_of(new):
+            self.expiries.leased.add((namespace, key))
+        elif old_expiry_ms and self.expiries.leased:
+            self.expiries.leased.discard((namespace, key))
         if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
             if new is None or lease_of(new):
                 ranking.discard(key)

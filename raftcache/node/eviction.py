@@ -163,10 +163,9 @@ def _victims(table: KeyTable, namespace: int, most: int) -> tuple[list[bytes], b
     if not table.expiries.complete:
         # Faster than by the ticks alone: writes may be waiting.
         table.expiries.extend()
-    expiring = table.expiries.of(namespace)
     if table.namespaces.evicting[namespace] is Eviction.TTL:
-        return expiring.first(UNLIMITED, most), table.expiries.complete
-    keys = expiring.first(table.clock_ms, most)
+        return table.expiries.evictable(namespace, UNLIMITED, most), table.expiries.complete
+    keys = table.expiries.evictable(namespace, table.clock_ms, most)
     ranking = table.rankings.get(namespace)
     if ranking is None:
         return keys, False
