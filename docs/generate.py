@@ -34,6 +34,7 @@ def pages() -> dict[Path, str]:
             "gRPC reference",
             {
                 "raftcache/v1/kv.proto": "Calls",
+                "raftcache/v1/lease.proto": "Leases and locks",
                 "raftcache/v1/types.proto": "Shared types",
                 "raftcache/v1/watch.proto": "Watching",
                 "raftcache/v1/shard_map.proto": "Shard map",
@@ -70,6 +71,10 @@ def python_reference() -> str:
         *(_function("Client", each) for each in _methods(raftcache.Client)),
         *(f"### {each.__name__}\n\n{_text(each)}\n" for each in alike),
     ]
+    parts.append("## Leases, locks and elections\n")
+    held = (raftcache.Lease, raftcache.Lock, raftcache.AsyncElection, raftcache.Election)
+    parts += [f"### {each.__name__}\n\n{_text(each)}\n" for each in held]
+    parts += [_function("Election", each) for each in _methods(raftcache.Election)[1:]]
     for name, module in modules.items():
         parts.append(f"## {name}\n\n{_text(module)}\n")
         parts += [_function(name, getattr(module, each)) for each in module.__all__]

@@ -7,6 +7,12 @@ from raftcache.client.errors import AmbiguousResult as AmbiguousResult
 from raftcache.client.errors import ClientClosed as ClientClosed
 from raftcache.client.errors import ConditionFailed as ConditionFailed
 from raftcache.client.errors import DeadlineExceeded as DeadlineExceeded
+from raftcache.client.errors import LockHeld as LockHeld
+from raftcache.client.errors import LockLost as LockLost
+from raftcache.client.holding import AsyncElection as AsyncElection
+from raftcache.client.holding import Election as Election
+from raftcache.client.leases import Lease as Lease
+from raftcache.client.leases import Lock as Lock
 from raftcache.client.ops import Operation as Operation
 from raftcache.client.options import Tls as Tls
 from raftcache.client.pipelines import AsyncPipeline as AsyncPipeline
@@ -14,6 +20,9 @@ from raftcache.client.pipelines import Pipeline as Pipeline
 from raftcache.client.results import CasResult as CasResult
 from raftcache.client.results import DeleteResult as DeleteResult
 from raftcache.client.results import Entry as Entry
+from raftcache.client.results import Guard as Guard
+from raftcache.client.results import Holder as Holder
+from raftcache.client.results import LeaseInfo as LeaseInfo
 from raftcache.client.results import NodeInfo as NodeInfo
 from raftcache.client.results import Pong as Pong
 from raftcache.client.results import PutResult as PutResult
@@ -30,9 +39,11 @@ from raftcache.errors import Compacted as Compacted
 from raftcache.errors import ConfigError as ConfigError
 from raftcache.errors import Corruption as Corruption
 from raftcache.errors import CrossSlot as CrossSlot
+from raftcache.errors import Fenced as Fenced
 from raftcache.errors import IdentityMismatch as IdentityMismatch
 from raftcache.errors import InvalidRequest as InvalidRequest
 from raftcache.errors import KeyTooLong as KeyTooLong
+from raftcache.errors import LeaseExpired as LeaseExpired
 from raftcache.errors import NamespaceNotFound as NamespaceNotFound
 from raftcache.errors import NotLeader as NotLeader
 from raftcache.errors import Overloaded as Overloaded

@@ -165,6 +165,20 @@ class Compacted(RaftCacheError):
     """Added by the client library."""
 
 
+class LeaseExpired(RaftCacheError):
+    """The lease has expired, was revoked, or was never granted. Its keys are gone."""
+
+    reason = "LEASE_EXPIRED"
+    definite = True
+
+
+class Fenced(RaftCacheError):
+    """The slot has seen a higher token of the `guard`'s lock: somebody else has taken the lock since. Nothing was changed."""
+
+    reason = "FENCED"
+    definite = True
+
+
 class PreconditionFailed(RaftCacheError):
     """An administrative request was refused by a safety check; the message says why, with the failure tolerance."""
 

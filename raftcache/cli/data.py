@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from raftcache.client import CasResult, Client, Entry, PutResult
     from raftcache.client.expiry import Ttl
     from raftcache.client.options import Consistency
+    from raftcache.client.results import Guard
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -111,6 +112,16 @@ def unsigned_number(value: str | int) -> int:
     raise click.BadParameter(f"{text!r} is not a whole number from 0 on")
 
 
+def guard_of(value: str) -> "Guard":
+    """`LOCK:TOKEN`. Raises: `BadParameter`."""
+    from raftcache.client.results import Guard
+
+    name, _, token = value.rpartition(":")
+    if not name:
+        raise click.BadParameter(f"{value!r} is not LOCK:TOKEN")
+    return Guard(name, unsigned_number(token))
+
+
 def condition_options(function: Decorated) -> Decorated:
     """Adds the conditions of a write, as the parameter `conditions`."""
 
@@ -125,11 +136,15 @@ def condition_options(function: Decorated) -> Decorated:
             "if_exists": if_exists,
             "if_version": if_version,
             "if_revision": if_revision,
+            "guard": options.pop("guard"),
         }
         return function(*args, conditions=conditions, **options)
 
     decorated: Any = run
     for option in (
+        click.option(
+            "--guard", type=guard_of, metavar="LOCK:TOKEN", help="Only if no later holder of the lock was here."
+        ),
         click.option("--if-revision", type=unsigned_number, metavar="N", help="Only if the key has this revision."),
         click.option(
             "--if-version", type=unsigned_number, metavar="N", help="Only if the key has this version; 0: is absent."
@@ -242,6 +257,7 @@ def not_found(keys: list[bytes]) -> Failure:
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
 @ttl_options(replaces=True)
+@click.option("--lease", type=unsigned_number, metavar="ID", help="The key vanishes when this lease ends.")
 @condition_options
 @target_options
 @output_option
@@ -251,6 +267,7 @@ def put(
     file: Path | None,
     expiry: dict[str, Any],
     conditions: dict[str, Any],
+    lease: int | None,
     target: Target,
     output: str,
 ) -> None:
@@ -270,7 +287,7 @@ def put(
     left = list(words)
     key = take_key(left, key_b64)
     value = take_value(left, file)
-    write_key("put", key, target, output, lambda client: client.put(key, value, **expiry, **conditions))
+    write_key("put", key, target, output, lambda client: client.put(key, value, lease=lease, **expiry, **conditions))
 
 
 def write_key(

@@ -48,6 +48,10 @@ COMMANDS: Table = {
         "shell": ("raftcache.cli.shell:shell", "Run many commands in one process, with history and completion."),
         "txn": ("raftcache.cli.transaction:txn", "Run a transaction: compare, then write, atomically."),
     },
+    "Coordination": {
+        "lease": ("raftcache.cli.lease:lease", "Grant, renew and revoke leases."),
+        "lock": ("raftcache.cli.lock:lock", "Run a program under a lock."),
+    },
     "Cluster": {
         "status": ("raftcache.cli.status:status", "Show the cluster and what is wrong with it."),
         "init": ("raftcache.cli.init:init", "Create a cluster from fresh nodes."),

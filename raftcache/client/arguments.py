@@ -6,7 +6,7 @@ Numbers of other libraries are taken where Python takes them for what they are: 
 from collections.abc import Iterable
 from numbers import Real
 from operator import index
-from typing import Final, TypeVar
+from typing import Final, SupportsIndex, TypeVar
 
 from raftcache.errors import InvalidRequest
 
@@ -29,7 +29,7 @@ def seconds(name: str, value: float) -> float:
     )
 
 
-def whole(name: str, value: int, lo: int = 0, hi: int = INT64_MAX) -> int:
+def whole(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> int:
     """A whole number in `[lo, hi]`. Raises: `InvalidRequest`."""
     try:
         number = index(value)

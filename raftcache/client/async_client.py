@@ -3,18 +3,22 @@
 import asyncio
 import os
 from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from raftcache.client.arguments import whole
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.errors import ClientClosed
+from raftcache.client.expiry import Duration
 from raftcache.client.methods import AsyncMethods
-from raftcache.client.options import DEFAULT_WINDOW, Configured
+from raftcache.client.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
 from raftcache.client.results import EventKind
 
 if TYPE_CHECKING:
     # As in `sync_client`.
+    from raftcache.client.holding import AsyncElection
+    from raftcache.client.leases import Lease, Lock
     from raftcache.client.pipelines import AsyncPipeline
     from raftcache.client.watch import AsyncWatch
 
@@ -63,6 +67,37 @@ class AsyncClient(AsyncMethods, Configured):
         from raftcache.client.pipelines import AsyncPipeline
 
         return AsyncPipeline(self._here(), self._options.timeout_of(timeout), whole("window", window, lo=1))
+
+    def lease(
+        self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
+    ) -> "AbstractAsyncContextManager[Lease[asyncio.Event]]":
+        """See `Client.lease`; for `async with`."""
+        from raftcache.client import holding, leases
+
+        driver = self._here()
+        return holding.hold_async(driver, leases.Lease(driver.core, asyncio.Event(), key, ttl))
+
+    def lock(
+        self,
+        name: str | bytes,
+        *,
+        ttl: Duration = DEFAULT_LEASE_TTL,
+        wait: float | None = None,
+        value: str | bytes = b"",
+    ) -> "AbstractAsyncContextManager[Lock[asyncio.Event]]":
+        """See `Client.lock`; for `async with`."""
+        from raftcache.client import holding, leases
+
+        driver = self._here()
+        return holding.hold_async(
+            driver, leases.Lock(driver.core, asyncio.Event(), name, ttl, wait, value), ensure=True
+        )
+
+    def election(self, name: str | bytes) -> "AsyncElection":
+        """An election, to campaign in or to observe: see `Election`."""
+        from raftcache.client.holding import AsyncElection
+
+        return AsyncElection(self._here, name)
 
     async def close(self) -> None:
         """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""

@@ -10,17 +10,19 @@ from raftcache.client.arguments import whole
 from raftcache.client.batch import BatchRun
 from raftcache.client.course import Core, Course
 from raftcache.client.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
-from raftcache.client.expiry import Duration
+from raftcache.client.expiry import Duration, milliseconds
 from raftcache.client.flows import NO_SLOT, adopt, is_stale, perform
-from raftcache.client.keys import bounds_of
+from raftcache.client.keys import bounds_of, encode_key
+from raftcache.client.leases import ask, ask_about, holder_of
 from raftcache.client.ops import DELETE_RANGE, RANDOM_KEY, SCAN, SHARD_MAP, Operation, age_of, entry_of, get
 from raftcache.client.options import Consistency
-from raftcache.client.results import Entry, Outcome, Pong, ShardMap, Value
+from raftcache.client.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
 from raftcache.client.routes import shard_map_of
 from raftcache.client.steps import Flow
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError
-from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
+from raftcache.kv.slots import slot_of
+from raftcache.v1 import kv_pb2, lease_pb2, shard_map_pb2, types_pb2
 
 SCAN_PAGE_ENTRIES = 1_000
 """Below the server's maximum of 4,096: a page of small entries fits one network round trip."""
@@ -168,6 +170,34 @@ def shard_map(core: Core, *, timeout: float | None = None) -> Flow[ShardMap]:
     """The routing table, as some node knows it now."""
     response = yield from _ask_any(core, Course(core, timeout))
     return shard_map_of(response)
+
+
+def grant_lease(core: Core, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
+    """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
+    request = lease_pb2.GrantLeaseRequest(key=encode_key(key), ttl_ms=milliseconds("ttl", ttl))
+    return int((yield from ask(core, request, slot_of(request.key), timeout, once=True)).lease)
+
+
+def keep_alive(core: Core, lease: int, *, timeout: float | None = None) -> Flow[float]:
+    """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
+    return float((yield from ask_about(core, lease_pb2.KeepAliveRequest, lease, timeout, once=True)).ttl_ms / 1000)
+
+
+def revoke_lease(core: Core, lease: int, *, timeout: float | None = None) -> Flow[bool]:
+    """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
+    return bool((yield from ask_about(core, lease_pb2.RevokeLeaseRequest, lease, timeout, once=True)).found)
+
+
+def lease_info(core: Core, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
+    """The remaining time and the keys of a lease; None if it is gone."""
+    found = yield from ask_about(core, lease_pb2.GetLeaseRequest, lease, timeout)
+    return LeaseInfo(found.ttl_ms / 1000, found.granted_ttl_ms / 1000, tuple(found.keys)) if found.ttl_ms else None
+
+
+def lock_holder(core: Core, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
+    """Who holds a lock; None if it is free."""
+    request = lease_pb2.ObserveLockRequest(name=encode_key(name))
+    return holder_of((yield from ask(core, request, slot_of(request.name), timeout)))
 
 
 def ping(core: Core, *, timeout: float | None = None) -> Flow[Pong]:

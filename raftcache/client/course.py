@@ -5,7 +5,7 @@ Rules of this file:
 - a write may be sent again after a *definite* refusal; after an outcome that is not known only under a session, with the
   same stamp. Without a session it ends there, as `AmbiguousResult`;
 - once an attempt of a write is lost (`unknown`), no refusal of a later attempt proves that the lost one had no effect:
-  only a real answer settles it. The exception is what the state machine itself says of the operation (INVALID_REQUEST):
+  only a real answer settles it. The exception is what the state machine itself says of the operation (such as INVALID_REQUEST):
   a session keeps that reply, and it is the lost attempt's as well;
 - pauses grow from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The first retry
   that goes elsewhere (a hint, another node, a newer shard map) needs no pause.
@@ -21,8 +21,10 @@ from raftcache.client.routes import ClientRoutes
 from raftcache.client.sessions import WriteSessions
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
+    Fenced,
     IdentityMismatch,
     InvalidRequest,
+    LeaseExpired,
     NotLeader,
     RaftCacheError,
     SessionExpired,
@@ -90,7 +92,11 @@ def judge(failure: CallFailure, *, writes: bool, stamped: bool, unknown: bool) -
         return Verdict.AMBIGUOUS if unknown else Verdict.REOPEN
     if failure.again:
         return Verdict.AGAIN
-    return Verdict.AMBIGUOUS if unknown and reason != InvalidRequest.reason else Verdict.REFUSED
+    return (
+        Verdict.AMBIGUOUS
+        if unknown and reason not in (InvalidRequest.reason, LeaseExpired.reason, Fenced.reason)
+        else Verdict.REFUSED
+    )
 
 
 class Course:

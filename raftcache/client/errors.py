@@ -4,7 +4,7 @@ All others are those of `raftcache.errors`, as the nodes report them. Every erro
 `definite`, and, where they are known, `shard`, `node`, `attempts` and `elapsed`.
 """
 
-from raftcache.client.results import Entry
+from raftcache.client.results import Entry, Holder
 from raftcache.errors import RaftCacheError
 
 
@@ -38,6 +38,24 @@ class ConditionFailed(RaftCacheError):
     def __init__(self, message: str, *, current: Entry | None, metadata: dict[str, str] | None = None) -> None:
         super().__init__(message, metadata=metadata)
         self.current = current
+
+
+class LockHeld(RaftCacheError):
+    """Somebody else held the lock for all of `wait`. `holder` is who held it last."""
+
+    reason = "LOCK_HELD"
+    definite = True
+
+    def __init__(self, message: str, *, holder: Holder | None = None, metadata: dict[str, str] | None = None) -> None:
+        super().__init__(message, metadata=metadata)
+        self.holder = holder
+
+
+class LockLost(RaftCacheError):
+    """The lock was not renewed in time, or was revoked. Work without its token may have overlapped with another holder's."""
+
+    reason = "LOCK_LOST"
+    definite = False
 
 
 class ClientClosed(RaftCacheError):

@@ -14,7 +14,7 @@ times.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, overload
+from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, overload
 
 from google.protobuf.message import Message
 
@@ -22,7 +22,7 @@ from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX, items, 
 from raftcache.client.errors import ConditionFailed
 from raftcache.client.expiry import Duration, Ttl, fill_expiry, milliseconds
 from raftcache.client.keys import encode_key, encode_value
-from raftcache.client.results import CasResult, DeleteResult, Entry, OperationValue, PutResult, TxnResult, Value
+from raftcache.client.results import CasResult, DeleteResult, Entry, Guard, OperationValue, PutResult, TxnResult, Value
 from raftcache.client.when import Condition, fill_condition
 from raftcache.errors import InvalidRequest, error_of
 from raftcache.kv.slots import slot_of
@@ -143,13 +143,15 @@ def put(
     if_version: int | None = None,
     if_revision: int | None = None,
     return_previous: bool = False,
+    lease: SupportsIndex | None = None,
+    guard: Guard | None = None,
 ) -> Operation[PutResult]:
     """Writes a key if all conditions hold. `if_revision` compares `Entry.revision`; 0 means that the key is absent.
 
     The key expires after `ttl` seconds, or at that `datetime`. With `sliding` each read begins the TTL anew. Without `ttl` the key
-    loses the one that it had, unless `keep_ttl`.
+    loses the one that it had, unless `keep_ttl`. The same holds for its `lease`. `guard` shows a lock's token.
 
-    Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
+    Raises: `ConditionFailed` with what is stored; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.PutRequest(key=data, value=content)
@@ -159,6 +161,10 @@ def put(
         message.return_previous = True
     if if_absent or if_exists or if_version is not None or if_revision is not None:
         _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+    if lease is not None:
+        message.lease = whole("lease", lease, lo=1)
+    if guard is not None:
+        _fill_guard(message.guard, guard)
     return Operation(PUT, message, (data,), len(data) + len(content))
 
 
@@ -181,6 +187,7 @@ def delete(
     if_version: int | None = None,
     if_revision: int | None = None,
     return_previous: bool = False,
+    guard: Guard | None = None,
 ) -> Operation[DeleteResult]:
     """Removes a key if all conditions hold. Removing an absent key is not an error; the result says so.
 
@@ -192,6 +199,8 @@ def delete(
         message.return_previous = True
     if if_absent or if_exists or if_version is not None or if_revision is not None:
         _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+    if guard is not None:
+        _fill_guard(message.guard, guard)
     return Operation(DELETE, message, (data,), len(data))
 
 
@@ -204,6 +213,10 @@ def _read_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
 
 
 DELETE = OperationKind("delete", Method(f"{SERVICE}/Delete", kv_pb2.DeleteResponse.FromString), True, _read_delete)
+
+
+def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
+    message.lock, message.token = encode_key(guard.lock), whole("token", guard.token, lo=1)
 
 
 def _fill_own(
@@ -247,6 +260,7 @@ def cas(
     ttl: Ttl | None = None,
     sliding: bool = False,
     keep_ttl: bool = False,
+    lease: SupportsIndex | None = None,
 ) -> Operation[CasResult]:
     """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
     data, content = encode_key(key), encode_value(value)
@@ -256,6 +270,8 @@ def cas(
     if expected is not None:
         message.expected = encode_value(expected)
         size += len(message.expected)
+    if lease is not None:
+        message.lease = whole("lease", lease, lo=1)
     return Operation(CAS, message, (data,), size)
 
 
@@ -410,21 +426,27 @@ def txn(
     conditions: Sequence[Condition] = (),
     then: Sequence[Operation[Value]] = (),
     otherwise: Sequence[Operation[Value]] = (),
+    *,
+    guard: Guard | None = None,
 ) -> Operation[TxnResult[Value]]: ...
 @overload
 def txn(
     conditions: Sequence[Condition] = (),
     then: Sequence[Operation[Any]] = (),
     otherwise: Sequence[Operation[Any]] = (),
+    *,
+    guard: Guard | None = None,
 ) -> Operation[TxnResult]: ...
 def txn(
     conditions: Sequence[Condition] = (),
     then: Sequence[Operation[Any]] = (),
     otherwise: Sequence[Operation[Any]] = (),
+    *,
+    guard: Guard | None = None,
 ) -> Operation[TxnResult[Any]]:
     """If all conditions hold runs `then`, else `otherwise`, atomically. All keys lie in one slot: give them a common `{tag}`.
 
-    Raises: `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
+    Raises: `Fenced` if `guard` is outdated, and neither branch runs; `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}
@@ -444,6 +466,8 @@ def txn(
             size += operation.size
     if not keys:
         raise InvalidRequest("the transaction has neither conditions nor operations")
+    if guard is not None:
+        _fill_guard(message.guard, guard)
     return Operation(TXN._replace(read=partial(_read_txn, kinds)), message, tuple(keys), size)
 
 
@@ -480,7 +504,16 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
 def entry_of(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
     """A key as the answer tells it."""
     left = message.ttl_ms / 1000 or math.inf
-    return Entry(message.key, message.value, message.version, message.mod_revision, message.create_revision, age, left)
+    return Entry(
+        message.key,
+        message.value,
+        message.version,
+        message.mod_revision,
+        message.create_revision,
+        age,
+        left,
+        message.lease,
+    )
 
 
 def age_of(age_ms: int) -> float:

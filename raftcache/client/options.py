@@ -28,6 +28,8 @@ TRANSPORTS: tuple[Transport, ...] = ("http2", "grpcio")
 DEFAULT_PORT = 7400
 DEFAULT_TIMEOUT_SECONDS = 5.0
 """A new leader takes one to two seconds; this leaves a margin for a second election and the retries in between."""
+DEFAULT_LEASE_TTL = 15.0
+"""A holder rides out an outage of 8 s, several elections of a shard's leader."""
 DEFAULT_WINDOW = 1_000
 """Of a pipeline: operations enqueued and not answered. Some 10 ms of work for a cluster, which is a few round trips."""
 

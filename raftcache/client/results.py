@@ -35,6 +35,8 @@ class Entry:
     """Of a stale read: how many seconds the answer may be old; infinite if the replica has heard from no leader since its start."""
     ttl: float = field(default=math.inf, compare=False)
     """Seconds that the key had left when it was read; infinite if it does not expire."""
+    lease: int = 0
+    """The lease with which the key vanishes; 0: none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,38 @@ EventKind: TypeAlias = Literal["put", "delete", "expired", "evicted"]
 """What a watcher is told of a key."""
 Outcome: TypeAlias = OperationValue | RaftCacheError
 """What became of one operation of a batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseInfo:
+    """A lease that lives."""
+
+    ttl: float
+    """Seconds that it has left."""
+    granted_ttl: float
+    keys: tuple[bytes, ...]
+    """Of all namespaces."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """The holder of a lock, or the leader of an election."""
+
+    value: bytes
+    """What it said of itself."""
+    token: int
+    """Its fencing token."""
+    lease: int
+    waiting: int
+    """Claims behind it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """For `guard=`: the write's slot keeps the highest token that it has seen of this lock, and refuses lower ones."""
+
+    lock: str | bytes
+    token: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,24 @@
 """`raftcache.Client`: how its methods (`methods.SyncMethods`) are run in programs with threads, and after a fork."""
 
 import os
+import threading
 from collections.abc import Iterable
-from threading import Lock
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from raftcache.client.arguments import whole
 from raftcache.client.errors import ClientClosed
+from raftcache.client.expiry import Duration
 from raftcache.client.methods import SyncMethods
-from raftcache.client.options import DEFAULT_WINDOW, Configured
+from raftcache.client.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
 from raftcache.client.results import EventKind
 from raftcache.client.sync_driver import SyncDriver, SyncTransport
 
 if TYPE_CHECKING:
     # Imported by who uses it: a command of one key does not pay for it.
+    from raftcache.client.holding import Election
+    from raftcache.client.leases import Lease, Lock
     from raftcache.client.pipelines import Pipeline
     from raftcache.client.watch import Watch
 
@@ -65,6 +69,40 @@ class Client(SyncMethods, Configured):
 
         return Pipeline(self._here(), self._options.timeout_of(timeout), whole("window", window, lo=1))
 
+    def lease(
+        self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
+    ) -> "AbstractContextManager[Lease[threading.Event]]":
+        """A lease for keys in the slot of `key`, kept alive for a `with` block and revoked at its end: see `Lease`."""
+        from raftcache.client import holding, leases
+
+        driver = self._here()
+        return holding.hold(driver, leases.Lease(driver.core, threading.Event(), key, ttl))
+
+    def lock(
+        self,
+        name: str | bytes,
+        *,
+        ttl: Duration = DEFAULT_LEASE_TTL,
+        wait: float | None = None,
+        value: str | bytes = b"",
+    ) -> "AbstractContextManager[Lock[threading.Event]]":
+        """Holds a lock for a `with` block: see `Lock`. Waiters get it in the order of their arrival. It is not reentrant.
+
+        It passes on `ttl` seconds after its holder has died. Others see `value` in `lock_holder`.
+
+        Raises: `LockHeld` after `wait` seconds (0: at once; None: never); `LockLost` at the end of a block that lost it.
+        """
+        from raftcache.client import holding, leases
+
+        driver = self._here()
+        return holding.hold(driver, leases.Lock(driver.core, threading.Event(), name, ttl, wait, value), ensure=True)
+
+    def election(self, name: str | bytes) -> "Election":
+        """An election, to campaign in or to observe: see `Election`."""
+        from raftcache.client.holding import Election
+
+        return Election(self._here, name)
+
     def close(self) -> None:
         """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""
         with self._lock:
@@ -83,7 +121,7 @@ class Client(SyncMethods, Configured):
 
     def _begin(self) -> None:
         self._driver = self._new_driver()
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self._closed = False
 
     def _here(self) -> SyncDriver:

@@ -28,12 +28,16 @@ from raftcache.gateway.routes import RoutingTable
 from raftcache.gateway.scan import ScanCall, client_shard
 from raftcache.gateway.translation import SERVICE, TRANSLATIONS, Decoded, Translation, decode, encode_reply, failure_of
 from raftcache.ids import NodeId, ShardId, Slot
-from raftcache.kv.operations import CloseSession, Get, OpenSession, Operation, Put, Transaction
+from raftcache.kv.operations import CloseSession, Get, LeaseOperation, OpenSession, Operation, Put, Transaction
 from raftcache.kv.slots import SHARD_WIDE, slot_of
 from raftcache.node.api import Consistency, Reply, Request
 from raftcache.v1 import kv_pb2, shard_map_pb2
 
-_SINGLES: Final = {translation.method: translation for translation in TRANSLATIONS if translation.field}
+_SINGLES: Final = {
+    translation.method: translation
+    for translation in TRANSLATIONS
+    if translation.field or issubclass(translation.operation, LeaseOperation)
+}
 """The methods that are one operation each."""
 
 PIPELINE = f"/{SERVICE}/Pipeline"

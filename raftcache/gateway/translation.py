@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, error_of
 from raftcache.gateway.errors import fill_detail
+from raftcache.gateway.leases import LEASE_ROWS
 from raftcache.gateway.plain_replies import plain_reply
 from raftcache.gateway.routes import Hints
 from raftcache.kv.lifetime import bad_ttl
@@ -32,6 +33,7 @@ from raftcache.kv.operations import (
     IncrementResult,
     KeyEntry,
     KeyOperation,
+    LeaseOperation,
     OpenSession,
     Operation,
     Put,
@@ -46,7 +48,7 @@ from raftcache.kv.operations import (
     WriteResult,
 )
 from raftcache.node.api import Consistency, Reply
-from raftcache.v1 import kv_pb2, types_pb2
+from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
 
 SERVICE: Final = "raftcache.v1.KvService"
 
@@ -90,8 +92,9 @@ class Translation:
         name = operation.__name__
         self.operation = operation
         self.method = f"/{SERVICE}/{name}"
-        self.request = getattr(kv_pb2, f"{name}Request")
-        self.response = getattr(kv_pb2, f"{name}Response")
+        messages = lease_pb2 if issubclass(operation, LeaseOperation) else kv_pb2
+        self.request = getattr(messages, f"{name}Request")
+        self.response = getattr(messages, f"{name}Response")
         self.field = _FIELDS.get(f"{name}Request", "")
         """Its name in `Operation` and `OperationResult`; empty: it cannot stand in a batch."""
         self.decode = decode
@@ -123,7 +126,7 @@ def _put(message: kv_pb2.PutRequest) -> Put:
     return Put(
         key,
         message.value,
-        _conditions(message.conditions, key),
+        _guard(message, key) + _conditions(message.conditions, key),
         message.return_previous,
         ttl_ms,
         message.lease,
@@ -134,7 +137,9 @@ def _put(message: kv_pb2.PutRequest) -> Put:
 
 def _delete(message: kv_pb2.DeleteRequest) -> Delete:
     key = message.key
-    return Delete(key, _conditions(message.conditions, key), message.return_previous, message.namespace)
+    return Delete(
+        key, _guard(message, key) + _conditions(message.conditions, key), message.return_previous, message.namespace
+    )
 
 
 def _compare_and_swap(message: kv_pb2.CompareAndSwapRequest) -> CompareAndSwap:
@@ -162,12 +167,21 @@ def _touch(message: kv_pb2.TouchRequest) -> Touch:
 
 
 def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
-    return Transaction(
+    transaction = Transaction(
         _conditions(message.conditions, b""),
         tuple([_inner(item, "then") for item in message.then]),
         tuple([_inner(item, "otherwise") for item in message.otherwise]),
         message.namespace,
     )
+    if message.HasField("guard") and (accesses := transaction.accesses()):
+        transaction.conditions = _guard(message, accesses[0].lo) + transaction.conditions
+    return transaction
+
+
+def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
+    if not message.HasField("guard"):
+        return ()
+    return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
 
 
 def _inner(message: kv_pb2.Operation, branch: str) -> KeyOperation:
@@ -306,7 +320,7 @@ def _fill_close_session(message: kv_pb2.CloseSessionResponse, _: CloseSession, r
 # --- The table ------------------------------------------------------------------------------------------------------
 
 PUT: Final = Translation(Put, _put, _fill_write)
-TRANSLATIONS: Final = (
+TRANSLATIONS: Final[tuple[Translation, ...]] = (
     Translation(Get, _get, _fill_get),
     PUT,
     Translation(Delete, _delete, _fill_write),
@@ -316,6 +330,7 @@ TRANSLATIONS: Final = (
     Translation(Touch, _touch, _fill_touch),
     Translation(TimeToLive, lambda message: TimeToLive(message.key, message.namespace), _fill_get),
     Translation(Transaction, _transaction, _fill_transaction),
+    *[Translation(*row) for row in LEASE_ROWS],
     Translation(OpenSession, lambda _: OpenSession(), _fill_open_session),
     Translation(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
 )
@@ -348,7 +363,7 @@ def decode(translation: Translation, message: Any) -> Decoded:
             )
         return operation, None, Consistency.STALE
     if not operation.writes():
-        return operation, None, consistency_of(message.consistency)
+        return operation, None, consistency_of(getattr(message, "consistency", types_pb2.CONSISTENCY_UNSPECIFIED))
     if not message.HasField("stamp"):
         return operation, None, Consistency.LINEARIZABLE
     sent = message.stamp

@@ -1,15 +1,17 @@
 """The keys of a shard as one command sees them: the state, and the command's own writes over it.
 
 Rules of this file:
-- nothing is written before `commit`, which the state machine calls once the command can no longer be refused. So a refused
+- nothing is written before `commit`, and there only once the command can no longer be refused. So a refused
   command has changed nothing;
 - a command sees its own writes, sees no expired key, and reads no record twice.
 """
 
 from raftcache.ids import Revision
+from raftcache.kv import leases
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.lifetime import FOREVER, Lifetime, TtlKind, continued
 from raftcache.kv.results import KeyEntry
+from raftcache.kv.slots import slot_of
 
 
 class Evaluation:
@@ -26,6 +28,8 @@ class Evaluation:
         """Of the keys in `writes`, and of those that only get another lifetime."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """What was read."""
+        self._fence: tuple[bytes, int] | None = None
+        """The fence that the command has passed, and its token."""
 
     @property
     def revision_after(self) -> Revision:
@@ -66,6 +70,17 @@ class Evaluation:
             return Lifetime(max(1, now_ms + ttl_ms - self._keys.time_of_day_ms))
         return FOREVER
 
+    def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
+        """The same for a write that may name a lease. A leased key has no TTL but one that is asked for."""
+        own = self.lifetime(ttl_ms, kind, entry)
+        if not lease:
+            return own
+        return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
+
+    def guard(self, key: bytes, name: bytes, token: int) -> None:
+        """Show a lock's token to the slot of `key`. Raises: `Fenced`."""
+        self._fence = leases.pass_fence(self._keys, slot_of(key), name, token), token
+
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
         """Write the key; None deletes it, and it must be there."""
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
@@ -77,7 +92,8 @@ class Evaluation:
         self._lifetimes[key] = lifetime
 
     def commit(self) -> None:
-        """Make the command's changes."""
+        """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""
+        members = self._members()
         writes, lifetimes = self.writes, self._lifetimes
         if self._keys.rankings:
             for key, entry in self._stored.items():
@@ -89,3 +105,15 @@ class Evaluation:
         for key, lifetime in lifetimes.items():
             if key not in writes:
                 self._keys.retime(key, self._namespace, lifetime)
+        for lease, listed in members.items():
+            self._keys.note(leases.key_of(lease), leases.MEMBERS, listed)
+        if self._fence is not None:
+            leases.raise_fence(self._keys, *self._fence)
+
+    def _members(self) -> dict[int, bytes]:
+        """The new lists of the leases that gain keys. Raises: as `commit`."""
+        joining: dict[int, list[leases.Member]] = {}
+        for key, lifetime in self._lifetimes.items():
+            if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
+                joining.setdefault(lifetime.lease, []).append((self._namespace, key))
+        return {lease: leases.members_with(self._keys, lease, keys) for lease, keys in joining.items()}

@@ -9,12 +9,13 @@ Rules of this file:
 Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from xxhash import xxh3_64_digest
 
 from raftcache.ids import Revision, Slot
+from raftcache.kv import leases
 from raftcache.kv.changes import ChangeKind, Changes
 from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.fingerprints import Fingerprints
@@ -66,7 +67,8 @@ class KeyTable:
         """By namespace."""
         self.namespaces = Namespaces(usage)
         self.namespaces.load(records.stored)
-        self.expiries = ExpiryIndex(records, [namespace for namespace, used in usage.items() if used.expiring])
+        mortal = [namespace for namespace, used in usage.items() if used.expiring]
+        self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != leases.LEASES))
         self.expiring = sum([used.expiring for used in usage.values()])
         """Keys with a TTL, of all namespaces."""
         self.rankings: dict[int, Ranking] = {}
@@ -81,6 +83,8 @@ class KeyTable:
         """During a read: how far shard time has gone on since `clock_ms`, by the reader's estimate. 0 during an apply."""
         self.hid_early = False
         """Whether that read has missed a key which is expired by the estimate only."""
+        self.on_lock: Callable[[bytes], None] | None = None
+        """Is told the name of each lock whose queue changes, in the middle of the entry."""
         self.owned = _ALL_SLOTS
         """One byte per slot: 1 where the shard owns it."""
         self.has_foreign = False
@@ -113,7 +117,9 @@ class KeyTable:
         return decode_record(record_key, record)
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
-        """The entry with its remaining time; None if it is expired."""
+        """The entry with its remaining time; None if it is expired, or its lease is."""
+        if entry.lease and not leases.lives(self, entry.lease):
+            return None
         if entry.expiry_ms:
             entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
             if entry.ttl_ms <= 0:
@@ -260,8 +266,7 @@ class KeyTable:
                 if lifetimes[position] is not lifetime:
                     lifetime = lifetimes[position]
                     flags, after_head = encode_lifetime(lifetime)
-                if old is not None and old[1] and 0 < expiry_of(old) <= self.clock_ms:
-                    self._replace(ChangeKind.EXPIRED, namespace, key, record_key, slot, old, None)
+                if old is not None and old[1] and self._ends_first(key, namespace, old):
                     old = None
                 if old is None:
                     head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
@@ -274,6 +279,35 @@ class KeyTable:
             if not together:
                 revision += 1
         return refused
+
+    def _ends_first(self, key: bytes, namespace: int, record: bytes) -> bool:
+        """Removes a key that is about to be overwritten, if it is expired; whether it was. An expired lease goes as a whole."""
+        lease = lease_of(record)
+        if lease and not leases.lives(self, lease):
+            leases.end(self, lease, ChangeKind.EXPIRED)
+        elif 0 < expiry_of(record) <= self.clock_ms:
+            self.discard(key, namespace, ChangeKind.EXPIRED)
+        else:
+            return False
+        return True
+
+    def next_revision(self) -> None:
+        """Begins a revision, for `note` and `discard`."""
+        self.revision = Revision(self.revision + 1)
+
+    def note(self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER) -> None:
+        """Write a record of the shard's own, at the present revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        flags, after_head = encode_lifetime(lifetime)
+        record = seal(
+            record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, 1) + after_head + value
+        )
+        self._replace(ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified(record_key), record)
+
+    def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
+        """Remove a stored key, at the present revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
         """Remove keys at one revision, whatever their slots. Each must be stored, and named once. Raises: as `get`."""

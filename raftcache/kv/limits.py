@@ -144,12 +144,6 @@ def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
     return all(0 < len(key) <= key_bytes_max for key in keys) and all(len(value) <= value_bytes_max for value in values)
 
 
-def check_lease(lease: int) -> None:
-    """Raises: `InvalidRequest` where it is set."""
-    if lease:
-        raise InvalidRequest(f"`lease` is {lease}, but it is reserved: this release has no leases; leave it 0")
-
-
 def check_namespace(namespace: int, *, internal: bool) -> None:
     """Only the node itself may use the system namespace. Raises: `InvalidRequest`."""
     if namespace == DEFAULT_NAMESPACE or namespace >= FIRST_NAMED or (namespace == SYSTEM_NAMESPACE and internal):

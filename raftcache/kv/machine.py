@@ -23,10 +23,18 @@ Invariants, checked by `verify`: record counts and hashes per slot are those of 
 with each entry; `revision` rises by 1 with each command that changed a key; `clock_ms` never falls.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, Unavailable, WrongShard
+from raftcache.errors import (
+    Corruption,
+    Fenced,
+    InvalidRequest,
+    LeaseExpired,
+    PreconditionFailed,
+    Unavailable,
+    WrongShard,
+)
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.kv.changes import Changes, Subscriber
 from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
@@ -56,6 +64,7 @@ from raftcache.kv.operations import (
     GetResult,
     KeyOperation,
     KeyUpkeep,
+    LeaseOperation,
     OpenSession,
     Operation,
     PickKey,
@@ -340,6 +349,10 @@ class Machine:
         self._configuration_touched = True
         self._end(index, term)
 
+    def tell_of_locks(self, on_lock: Callable[[bytes], None]) -> None:
+        """From now on `on_lock` gets the name of each lock whose queue changes. It must not touch the machine."""
+        self._keys.on_lock = on_lock
+
     def subscribe(self, subscriber: Subscriber) -> None:
         """From the next entry on, `subscriber` is told what each entry changed: see `changes.py`."""
         self._subscribers.append(subscriber)
@@ -496,6 +509,9 @@ class Machine:
             return result
         if isinstance(operation, PickKey):
             return self.namespaces.absence(operation.namespace) or operation.read(self._keys)
+        if isinstance(operation, LeaseOperation):
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            return self._execute(Command(operation, slot), self.applied_index, 0)
         assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
@@ -550,7 +566,9 @@ class Machine:
                     return self._wrong_shard(slot)
             if isinstance(operation, (KeyOperation, Transaction)):
                 return self._evaluate(operation)
-        except InvalidRequest as refusal:
+            if isinstance(operation, LeaseOperation):
+                return operation.carry_out(keys)
+        except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
         match operation:
             case PutMany():

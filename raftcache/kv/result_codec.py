@@ -20,6 +20,8 @@ from raftcache.kv.results import (
     GetResult,
     IncrementResult,
     KeyEntry,
+    LeaseResult,
+    LockResult,
     PutManyResult,
     Result,
     ScanResult,
@@ -38,6 +40,8 @@ _ENTRY_LIFETIME = Struct(">QQQQ")
 """Lease, expiry, sliding TTL, what is left."""
 _NUMBER = Struct(">q")
 _SESSION = Struct(">Q")
+_LEASED = Struct(">QQQH")
+"""Of a lease: id, granted TTL, what is left, count of keys. Of a lock: claim, holder, waiting, bytes of the value."""
 _SCAN = Struct(">IQH")
 """Count of entries, count of matches, bytes of the next key."""
 _COUNT = Struct(">I")
@@ -46,6 +50,7 @@ _MANY = Struct(">II")
 """Count of puts, count of refused ones."""
 
 _WRITE, _GET, _INCREMENT, _SCANNED, _TRANSACTION, _OPENED, _FAILURE, _ERROR, _WROTE_MANY = range(1, 10)
+_LEASE, _LOCK = 12, 13
 
 _SUCCEEDED = 0x01
 _DELETED = 0x02
@@ -64,6 +69,8 @@ _FLAGS = {
     _SCANNED: _MORE,
     _TRANSACTION: _SUCCEEDED,
     _OPENED: 0,
+    _LEASE: 0,
+    _LOCK: 0,
     _FAILURE: 0,
     _ERROR: _DEFINITE,
     _WROTE_MANY: _FAILURE_FOLLOWS,
@@ -164,6 +171,14 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
             if result.failure is not None:
                 _encode_text(parts, result.failure.reason)
                 _encode_text(parts, result.failure.message)
+        case LeaseResult():
+            keys = result.keys
+            parts.append(_RESULT.pack(version, _LEASE, 0, result.revision))
+            parts.append(_LEASED.pack(result.lease, result.granted_ms, result.left_ms, len(keys)))
+            parts += (pack(f">{len(keys)}H", *map(len, keys)), *keys)
+        case LockResult():
+            parts.append(_RESULT.pack(version, _LOCK, 0, result.revision))
+            parts += (_LEASED.pack(result.claim, result.holder, result.waiting, len(result.value)), result.value)
         case SessionResult():
             parts += (_RESULT.pack(version, _OPENED, 0, result.revision), _SESSION.pack(result.session))
         case Failure():
@@ -215,6 +230,12 @@ def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
         return GetResult(revision, entry), at
     if tag == _INCREMENT:
         return IncrementResult(revision, _NUMBER.unpack_from(data, at)[0]), at + _NUMBER.size
+    if tag == _LEASE:
+        return _decode_lease(data, at, revision)
+    if tag == _LOCK:
+        claim, holder, waiting, size = _LEASED.unpack_from(data, at)
+        at += _LEASED.size + size
+        return LockResult(revision, claim, holder, waiting, data[at - size : at]), at
     if tag == _OPENED:
         return SessionResult(revision, _SESSION.unpack_from(data, at)[0]), at + _SESSION.size
     if tag == _SCANNED:
@@ -277,6 +298,17 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
         ttl_ms,
     )
     return entry, end
+
+
+def _decode_lease(data: bytes, at: int, revision: Revision) -> tuple[Result, int]:
+    lease, granted_ms, left_ms, count = _LEASED.unpack_from(data, at)
+    sizes = unpack_from(f">{count}H", data, at + _LEASED.size)
+    at += _LEASED.size + 2 * count
+    keys: list[bytes] = []
+    for size in sizes:
+        keys.append(data[at : at + size])
+        at += size
+    return LeaseResult(revision, lease, granted_ms, left_ms, keys), at
 
 
 def _decode_text(data: bytes, at: int) -> tuple[str, int]:

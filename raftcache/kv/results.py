@@ -109,6 +109,28 @@ class TransactionResult:
 
 
 @dataclass(slots=True)
+class LeaseResult:
+    """`lease` is 0 if it is gone. Only `GetLease` lists the `keys`."""
+
+    revision: Revision
+    lease: int
+    granted_ms: int
+    left_ms: int
+    keys: list[bytes]
+
+
+@dataclass(slots=True)
+class LockResult:
+    """`claim` is the caller's lease, `holder` the one that holds the lock with `value`; 0: there is none."""
+
+    revision: Revision
+    claim: int
+    holder: int
+    waiting: int
+    value: bytes
+
+
+@dataclass(slots=True)
 class SessionResult:
     """`session` identifies the session in this shard."""
 
@@ -117,7 +139,16 @@ class SessionResult:
 
 
 Result = (
-    GetResult | WriteResult | PutManyResult | IncrementResult | ScanResult | TransactionResult | SessionResult | Failure
+    GetResult
+    | WriteResult
+    | PutManyResult
+    | IncrementResult
+    | ScanResult
+    | TransactionResult
+    | LeaseResult
+    | LockResult
+    | SessionResult
+    | Failure
 )
 
 
@@ -133,6 +164,10 @@ def value_bytes(result: Result) -> int:
             return sum(len(entry.value) for entry in (result.previous, result.current) if entry is not None)
         case ScanResult():
             return sum(len(entry.value) for entry in result.entries)
+        case LeaseResult():
+            return sum(map(len, result.keys))
+        case LockResult():
+            return len(result.value)
         case TransactionResult():
             return sum(map(value_bytes, result.results))
         case PutManyResult() | IncrementResult() | SessionResult() | Failure():

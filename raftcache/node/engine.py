@@ -247,6 +247,8 @@ class Engine:
             return None
         try:
             replica.freshness.wake(now_ns)
+            if self.router.lock_waits.unseen and replica.machine is not None:
+                self.router.lock_waits.look(replica.machine)
             leads = replica.leads
             if leads:
                 self.evictions.propose(replica)

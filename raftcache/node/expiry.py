@@ -5,6 +5,7 @@ Rules of this file:
   would bring the key back. So a linearizable read that meets a due key is held until such an entry is applied (`Reads.held`);
 - removal only frees space, and can wait. It goes in small entries, one at a time for each shard, so that clients' writes pass in
   between. Its rate is `REMOVALS_PER_TICK`, plus the rate at which keys with a TTL are created, so it never falls behind;
+- expired leases go first: somebody may wait for their locks;
 - without room in the log nothing is proposed.
 """
 
@@ -13,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
+from raftcache.kv.leases import LEASES
 from raftcache.kv.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
 from raftcache.node.agenda import Agenda
 from raftcache.node.disk_room import DiskRoom
@@ -87,7 +89,7 @@ class Expiry:
         now_ms = replica.time.now_ms(self._clock.monotonic_ns())
         expire = Expire(replica.raft.term, [])
         if due := machine.expiries.due(now_ms):
-            expire.namespace = due[removal.entries % len(due)]
+            expire.namespace = LEASES if LEASES in due else due[removal.entries % len(due)]
             # Entries grow with the allowance: under load only a few of them fit into a tick.
             most = min(removal.allowance, max(KEYS_PER_ENTRY, min(removal.allowance // 8, 16 * KEYS_PER_ENTRY)))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)

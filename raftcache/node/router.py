@@ -29,7 +29,7 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.limits import TRANSACTION_REPLY_BYTES_CEILING
-from raftcache.kv.operations import SYSTEM_NAMESPACE, Operation, Put
+from raftcache.kv.operations import SYSTEM_NAMESPACE, ObserveLock, Operation, Put
 from raftcache.node.agenda import Agenda
 from raftcache.node.api import Consistency, ReplySink, Request
 from raftcache.node.disk_room import DiskRoom
@@ -43,6 +43,7 @@ from raftcache.node.forwarding import (
     encode_requests,
 )
 from raftcache.node.kinds import KIND_FORWARD
+from raftcache.node.lock_waits import LockWaits
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
@@ -83,6 +84,7 @@ class Router:
         """Reads for which another node had no room at all: asked again with the next tick."""
         self._incomplete: dict[NodeId, int] = {}
         """Bytes of replies that wait for the other replies to the same payload."""
+        self.lock_waits = LockWaits(places, agenda)
         self.overloaded = 0
         """Requests refused because a limit was reached."""
         self.forwarded = 0
@@ -112,6 +114,8 @@ class Router:
             elif behind and operation.feature_level() > feature_level and request.room is None:
                 # The node that forwards has asked this already, and may have heard of a new level first.
                 registry.answer(request, _too_new(operation, feature_level))
+            elif type(operation) is ObserveLock and operation.wait_ms:
+                self.lock_waits.add(request, operation, now_ns)
             else:
                 taken.append(request)
         self._place(taken, now_ns)
@@ -354,6 +358,9 @@ class Router:
             for shard, request in returned:
                 self._parked.setdefault(shard, []).append(request)
                 self.retry(shard)
+        if self.lock_waits.over:
+            over, self.lock_waits.over = self.lock_waits.over, []
+            self._place(_unanswered(over), self._clock.monotonic_ns())
         if self._due:
             due, self._due = sorted(self._due), set()
             for shard in due:
@@ -369,6 +376,7 @@ class Router:
     def tick(self, now_ns: int) -> None:
         """Tries all waiting requests again."""
         self._tried.clear()
+        self.lock_waits.tick(now_ns)
         unread, self._unread = self._unread, []
         self._place(_unanswered(unread), now_ns)
         for shard in list(self._parked):

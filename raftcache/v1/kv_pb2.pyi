@@ -16,7 +16,7 @@ Optional metadata:
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
 
-`lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
+`namespace` is reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc
@@ -119,6 +119,7 @@ class PutRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    GUARD_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
@@ -136,7 +137,7 @@ class PutRequest(_message.Message):
     no_ttl: _builtins.bool
     """The key does not expire."""
     lease: _builtins.int
-    """Reserved; 0."""
+    """The key vanishes when this lease of its slot ends. 0: the key leaves the lease that it had, unless `keep_ttl`."""
     namespace: _builtins.int
     """Reserved; 0."""
     @_builtins.property
@@ -146,6 +147,10 @@ class PutRequest(_message.Message):
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
+
+    @_builtins.property
+    def guard(self) -> _types_pb2.Guard:
+        """Refuses the call with FENCED if a later holder of this lock has been in the slot."""
 
     def __init__(
         self,
@@ -162,10 +167,11 @@ class PutRequest(_message.Message):
         lease: _builtins.int = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        guard: _types_pb2.Guard | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "guard", b"guard", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "key", b"key", "lease", b"lease", "namespace", b"namespace", "no_ttl", b"no_ttl", "return_previous", b"return_previous", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "guard", b"guard", "keep_ttl", b"keep_ttl", "key", b"key", "lease", b"lease", "namespace", b"namespace", "no_ttl", b"no_ttl", "return_previous", b"return_previous", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_expiry: _TypeAlias = _typing.Literal["ttl_ms", "sliding_ttl_ms", "expire_at_ms", "keep_ttl", "no_ttl"]  # noqa: Y015
     _WhichOneofArgType_expiry: _TypeAlias = _typing.Literal["expiry", b"expiry"]  # noqa: Y015
@@ -224,6 +230,7 @@ class DeleteRequest(_message.Message):
     RETURN_PREVIOUS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    GUARD_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     return_previous: _builtins.bool
@@ -238,6 +245,10 @@ class DeleteRequest(_message.Message):
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
 
+    @_builtins.property
+    def guard(self) -> _types_pb2.Guard:
+        """Refuses the call with FENCED if a later holder of this lock has been in the slot."""
+
     def __init__(
         self,
         *,
@@ -246,10 +257,11 @@ class DeleteRequest(_message.Message):
         return_previous: _builtins.bool = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        guard: _types_pb2.Guard | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["stamp", b"stamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "key", b"key", "namespace", b"namespace", "return_previous", b"return_previous", "stamp", b"stamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "guard", b"guard", "key", b"key", "namespace", b"namespace", "return_previous", b"return_previous", "stamp", b"stamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -333,7 +345,7 @@ class CompareAndSwapRequest(_message.Message):
     no_ttl: _builtins.bool
     """The key does not expire."""
     lease: _builtins.int
-    """Reserved; 0."""
+    """The key vanishes when this lease of its slot ends. 0: the key leaves the lease that it had, unless `keep_ttl`."""
     namespace: _builtins.int
     """Reserved; 0."""
     @_builtins.property
@@ -996,6 +1008,7 @@ class TransactionRequest(_message.Message):
     OTHERWISE_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    GUARD_FIELD_NUMBER: _builtins.int
     namespace: _builtins.int
     """Reserved; 0."""
     @_builtins.property
@@ -1016,6 +1029,10 @@ class TransactionRequest(_message.Message):
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the transaction exactly-once."""
 
+    @_builtins.property
+    def guard(self) -> _types_pb2.Guard:
+        """Refuses the call with FENCED if a later holder of this lock has been in the slot."""
+
     def __init__(
         self,
         *,
@@ -1024,10 +1041,11 @@ class TransactionRequest(_message.Message):
         otherwise: _abc.Iterable[Global___Operation] | None = ...,
         namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        guard: _types_pb2.Guard | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["stamp", b"stamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "namespace", b"namespace", "otherwise", b"otherwise", "stamp", b"stamp", "then", b"then"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "guard", b"guard", "namespace", b"namespace", "otherwise", b"otherwise", "stamp", b"stamp", "then", b"then"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from raftcache.v1 import kv_pb2 as raftcache_dot_v1_dot_kv__pb2
+from raftcache.v1 import lease_pb2 as raftcache_dot_v1_dot_lease__pb2
 from raftcache.v1 import shard_map_pb2 as raftcache_dot_v1_dot_shard__map__pb2
 from raftcache.v1 import watch_pb2 as raftcache_dot_v1_dot_watch__pb2
 
@@ -96,6 +97,36 @@ class KvServiceStub(object):
                 '/raftcache.v1.KvService/Transaction',
                 request_serializer=raftcache_dot_v1_dot_kv__pb2.TransactionRequest.SerializeToString,
                 response_deserializer=raftcache_dot_v1_dot_kv__pb2.TransactionResponse.FromString,
+                _registered_method=True)
+        self.GrantLease = channel.unary_unary(
+                '/raftcache.v1.KvService/GrantLease',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.GrantLeaseRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.GrantLeaseResponse.FromString,
+                _registered_method=True)
+        self.KeepAlive = channel.unary_unary(
+                '/raftcache.v1.KvService/KeepAlive',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.KeepAliveRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.KeepAliveResponse.FromString,
+                _registered_method=True)
+        self.RevokeLease = channel.unary_unary(
+                '/raftcache.v1.KvService/RevokeLease',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.RevokeLeaseRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.RevokeLeaseResponse.FromString,
+                _registered_method=True)
+        self.GetLease = channel.unary_unary(
+                '/raftcache.v1.KvService/GetLease',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.GetLeaseRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.GetLeaseResponse.FromString,
+                _registered_method=True)
+        self.Lock = channel.unary_unary(
+                '/raftcache.v1.KvService/Lock',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.LockRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.LockResponse.FromString,
+                _registered_method=True)
+        self.ObserveLock = channel.unary_unary(
+                '/raftcache.v1.KvService/ObserveLock',
+                request_serializer=raftcache_dot_v1_dot_lease__pb2.ObserveLockRequest.SerializeToString,
+                response_deserializer=raftcache_dot_v1_dot_lease__pb2.ObserveLockResponse.FromString,
                 _registered_method=True)
         self.OpenSession = channel.unary_unary(
                 '/raftcache.v1.KvService/OpenSession',
@@ -217,6 +248,48 @@ class KvServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GrantLease(self, request, context):
+        """Grants a lease: keys that are put with it vanish when it ends.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeepAlive(self, request, context):
+        """Begins the TTL of a lease anew.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeLease(self, request, context):
+        """Ends a lease, deletes its keys and releases its lock.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLease(self, request, context):
+        """Tells a lease's remaining time and keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Lock(self, request, context):
+        """Takes a lock, or queues for it; campaigns in an election.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ObserveLock(self, request, context):
+        """Tells who holds a lock, or waits for it to pass on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def OpenSession(self, request, context):
         """Opens a session in one shard: writes under it are applied once, however often they are sent.
         """
@@ -323,6 +396,36 @@ def add_KvServiceServicer_to_server(servicer, server):
                     servicer.Transaction,
                     request_deserializer=raftcache_dot_v1_dot_kv__pb2.TransactionRequest.FromString,
                     response_serializer=raftcache_dot_v1_dot_kv__pb2.TransactionResponse.SerializeToString,
+            ),
+            'GrantLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.GrantLease,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.GrantLeaseRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.GrantLeaseResponse.SerializeToString,
+            ),
+            'KeepAlive': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepAlive,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.KeepAliveRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.KeepAliveResponse.SerializeToString,
+            ),
+            'RevokeLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeLease,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.RevokeLeaseRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.RevokeLeaseResponse.SerializeToString,
+            ),
+            'GetLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLease,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.GetLeaseRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.GetLeaseResponse.SerializeToString,
+            ),
+            'Lock': grpc.unary_unary_rpc_method_handler(
+                    servicer.Lock,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.LockRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.LockResponse.SerializeToString,
+            ),
+            'ObserveLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.ObserveLock,
+                    request_deserializer=raftcache_dot_v1_dot_lease__pb2.ObserveLockRequest.FromString,
+                    response_serializer=raftcache_dot_v1_dot_lease__pb2.ObserveLockResponse.SerializeToString,
             ),
             'OpenSession': grpc.unary_unary_rpc_method_handler(
                     servicer.OpenSession,
@@ -680,6 +783,168 @@ class KvService(object):
             '/raftcache.v1.KvService/Transaction',
             raftcache_dot_v1_dot_kv__pb2.TransactionRequest.SerializeToString,
             raftcache_dot_v1_dot_kv__pb2.TransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GrantLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/GrantLease',
+            raftcache_dot_v1_dot_lease__pb2.GrantLeaseRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.GrantLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepAlive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/KeepAlive',
+            raftcache_dot_v1_dot_lease__pb2.KeepAliveRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.KeepAliveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/RevokeLease',
+            raftcache_dot_v1_dot_lease__pb2.RevokeLeaseRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.RevokeLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/GetLease',
+            raftcache_dot_v1_dot_lease__pb2.GetLeaseRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.GetLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Lock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/Lock',
+            raftcache_dot_v1_dot_lease__pb2.LockRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.LockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ObserveLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.v1.KvService/ObserveLock',
+            raftcache_dot_v1_dot_lease__pb2.ObserveLockRequest.SerializeToString,
+            raftcache_dot_v1_dot_lease__pb2.ObserveLockResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -16,12 +16,13 @@ Optional metadata:
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
 
-`lease` and `namespace` are reserved for later releases; a value other than 0 is refused.
+`namespace` is reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc
 from grpc import aio as _aio
 from raftcache.v1 import kv_pb2 as _kv_pb2
+from raftcache.v1 import lease_pb2 as _lease_pb2
 from raftcache.v1 import shard_map_pb2 as _shard_map_pb2
 from raftcache.v1 import watch_pb2 as _watch_pb2
 import abc as _abc_1
@@ -75,6 +76,18 @@ class KvServiceStub:
     """Returns a random key."""
     Transaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
+    GrantLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GrantLeaseRequest, _lease_pb2.GrantLeaseResponse]
+    """Grants a lease: keys that are put with it vanish when it ends."""
+    KeepAlive: _grpc.UnaryUnaryMultiCallable[_lease_pb2.KeepAliveRequest, _lease_pb2.KeepAliveResponse]
+    """Begins the TTL of a lease anew."""
+    RevokeLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RevokeLeaseRequest, _lease_pb2.RevokeLeaseResponse]
+    """Ends a lease, deletes its keys and releases its lock."""
+    GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
+    """Tells a lease's remaining time and keys."""
+    Lock: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LockRequest, _lease_pb2.LockResponse]
+    """Takes a lock, or queues for it; campaigns in an election."""
+    ObserveLock: _grpc.UnaryUnaryMultiCallable[_lease_pb2.ObserveLockRequest, _lease_pb2.ObserveLockResponse]
+    """Tells who holds a lock, or waits for it to pass on."""
     OpenSession: _grpc.UnaryUnaryMultiCallable[_kv_pb2.OpenSessionRequest, _kv_pb2.OpenSessionResponse]
     """Opens a session in one shard: writes under it are applied once, however often they are sent."""
     CloseSession: _grpc.UnaryUnaryMultiCallable[_kv_pb2.CloseSessionRequest, _kv_pb2.CloseSessionResponse]
@@ -121,6 +134,18 @@ class KvServiceAsyncStub(KvServiceStub):
     """Returns a random key."""
     Transaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]  # type: ignore[assignment]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
+    GrantLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GrantLeaseRequest, _lease_pb2.GrantLeaseResponse]  # type: ignore[assignment]
+    """Grants a lease: keys that are put with it vanish when it ends."""
+    KeepAlive: _aio.UnaryUnaryMultiCallable[_lease_pb2.KeepAliveRequest, _lease_pb2.KeepAliveResponse]  # type: ignore[assignment]
+    """Begins the TTL of a lease anew."""
+    RevokeLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.RevokeLeaseRequest, _lease_pb2.RevokeLeaseResponse]  # type: ignore[assignment]
+    """Ends a lease, deletes its keys and releases its lock."""
+    GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
+    """Tells a lease's remaining time and keys."""
+    Lock: _aio.UnaryUnaryMultiCallable[_lease_pb2.LockRequest, _lease_pb2.LockResponse]  # type: ignore[assignment]
+    """Takes a lock, or queues for it; campaigns in an election."""
+    ObserveLock: _aio.UnaryUnaryMultiCallable[_lease_pb2.ObserveLockRequest, _lease_pb2.ObserveLockResponse]  # type: ignore[assignment]
+    """Tells who holds a lock, or waits for it to pass on."""
     OpenSession: _aio.UnaryUnaryMultiCallable[_kv_pb2.OpenSessionRequest, _kv_pb2.OpenSessionResponse]  # type: ignore[assignment]
     """Opens a session in one shard: writes under it are applied once, however often they are sent."""
     CloseSession: _aio.UnaryUnaryMultiCallable[_kv_pb2.CloseSessionRequest, _kv_pb2.CloseSessionResponse]  # type: ignore[assignment]
@@ -236,6 +261,54 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.TransactionResponse, _abc.Awaitable[_kv_pb2.TransactionResponse]]:
         """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
+
+    @_abc_1.abstractmethod
+    def GrantLease(
+        self,
+        request: _lease_pb2.GrantLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.GrantLeaseResponse, _abc.Awaitable[_lease_pb2.GrantLeaseResponse]]:
+        """Grants a lease: keys that are put with it vanish when it ends."""
+
+    @_abc_1.abstractmethod
+    def KeepAlive(
+        self,
+        request: _lease_pb2.KeepAliveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.KeepAliveResponse, _abc.Awaitable[_lease_pb2.KeepAliveResponse]]:
+        """Begins the TTL of a lease anew."""
+
+    @_abc_1.abstractmethod
+    def RevokeLease(
+        self,
+        request: _lease_pb2.RevokeLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.RevokeLeaseResponse, _abc.Awaitable[_lease_pb2.RevokeLeaseResponse]]:
+        """Ends a lease, deletes its keys and releases its lock."""
+
+    @_abc_1.abstractmethod
+    def GetLease(
+        self,
+        request: _lease_pb2.GetLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.GetLeaseResponse, _abc.Awaitable[_lease_pb2.GetLeaseResponse]]:
+        """Tells a lease's remaining time and keys."""
+
+    @_abc_1.abstractmethod
+    def Lock(
+        self,
+        request: _lease_pb2.LockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.LockResponse, _abc.Awaitable[_lease_pb2.LockResponse]]:
+        """Takes a lock, or queues for it; campaigns in an election."""
+
+    @_abc_1.abstractmethod
+    def ObserveLock(
+        self,
+        request: _lease_pb2.ObserveLockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_lease_pb2.ObserveLockResponse, _abc.Awaitable[_lease_pb2.ObserveLockResponse]]:
+        """Tells who holds a lock, or waits for it to pass on."""
 
     @_abc_1.abstractmethod
     def OpenSession(

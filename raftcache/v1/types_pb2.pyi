@@ -134,6 +134,34 @@ class Condition(_message.Message):
 Global___Condition: _TypeAlias = Condition  # noqa: Y015
 
 @_typing.final
+class Guard(_message.Message):
+    """A lock's fencing token, shown to the slot of a write. For each lock the slot keeps the highest token that it has seen, and
+    refuses lower ones. It forgets a lock after 30 days without a guarded call. The lock may lie in any slot.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCK_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    lock: _builtins.bytes
+    """The name of the lock."""
+    token: _builtins.int
+    """The holder's token."""
+    def __init__(
+        self,
+        *,
+        lock: _builtins.bytes = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lock", b"lock", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Guard: _TypeAlias = Guard  # noqa: Y015
+
+@_typing.final
 class SessionStamp(_message.Message):
     """Makes retries of a write safe: a shard applies each (session, sequence) once, and answers a repetition with the first
     answer. A session belongs to one shard; open it with OpenSession.
@@ -191,7 +219,7 @@ class KeyEntry(_message.Message):
     mod_revision: _builtins.int
     """The shard revision at which the key was last written."""
     lease: _builtins.int
-    """Reserved for leases; 0 in this release."""
+    """The lease with which the key vanishes; 0: none."""
     expiry_ms: _builtins.int
     """When the key expires, in the time of its shard; 0: never. Compare it with no wall clock: use `ttl_ms`."""
     ttl_ms: _builtins.int

@@ -389,7 +389,7 @@ def test_reads_are_answered_in_pieces_and_writes_together(caller: Caller) -> Non
         ("Put", kv_pb2.PutRequest(key=b"k" * 401), "KEY_TOO_LONG"),
         ("Put", kv_pb2.PutRequest(key=b"k", value=bytes((1 << 20) + 1)), "VALUE_TOO_LARGE"),
         ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=0), "INVALID_REQUEST"),
-        ("Put", kv_pb2.PutRequest(key=b"k", lease=1), "INVALID_REQUEST"),
+        ("Put", kv_pb2.PutRequest(key=b"k", lease=1), "CROSS_SLOT"),
         ("Get", kv_pb2.GetRequest(key=b"k", namespace=1), "INVALID_REQUEST"),
         ("Get", kv_pb2.GetRequest(key=b"k", consistency=9), "INVALID_REQUEST"),  # type: ignore[arg-type]
         ("Scan", kv_pb2.ScanRequest(consistency=9), "INVALID_REQUEST"),  # type: ignore[arg-type]

@@ -78,7 +78,7 @@ def test_operations_of_a_whole_shard_have_no_slot(operation: Operation) -> None:
         (Put(b"k", b"v" * 21), ValueTooLarge, ["21 bytes", "limits.value_bytes_max", "allows 20", "compress"]),
         (CompareAndSwap(b"k", b"v" * 21, b""), ValueTooLarge, ["limits.value_bytes_max"]),
         (Put(b"k", b"", ttl_ms=2**63), InvalidRequest, ["TTL", "100 years"]),
-        (CompareAndSwap(b"k", None, b"", lease=6), InvalidRequest, ["`lease` is 6", "reserved"]),
+        (CompareAndSwap(b"k", None, b"", lease=6), CrossSlot, ["lease 6 in slot 6"]),
         (Put(b"k", b"", namespace=9), InvalidRequest, ["namespace 9 is reserved"]),
         (Get(b"k", SYSTEM_NAMESPACE), InvalidRequest, ["namespace 1", "cluster's own"]),
         (Scan(b"", namespace=SYSTEM_NAMESPACE), InvalidRequest, ["cluster's own"]),

@@ -274,7 +274,7 @@ def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypat
         (Put(b"k" * 507, b"v"), "KEY_TOO_LONG"),
         (Put(b"k", b"v" * (kv_limits.VALUE_BYTES_CEILING + 1)), "VALUE_TOO_LARGE"),
         (Put(b"k", b"v", ttl_ms=2**64 - 1), "INVALID_REQUEST"),
-        (Put(b"k", b"v", lease=1), "INVALID_REQUEST"),
+        (Put(b"k", b"v", lease=1), "CROSS_SLOT"),
         (Put(b"k", b"v", namespace=2), "INVALID_REQUEST"),
         (Delete(b""), "INVALID_REQUEST"),
         (Put(b"k", b"v", (Condition(b"other", ConditionKind.EXISTS),)), "INVALID_REQUEST"),
@@ -625,13 +625,13 @@ def test_records_with_reserved_fields_are_read_and_overwritten(shard: Shard) -> 
     shard.one(Put(b"k", b"1"))
     key = DEFAULT_PREFIX + b"k"
     body = (shard.records.get(key) or b"")[:-8]
-    reserved = body[:1] + b"\1" + body[2:26] + bytes([0] * 7 + [5] + [0] * 7 + [6]) + body[26:]
+    reserved = body[:1] + b"\1" + body[2:26] + bytes([0] * 15 + [6]) + body[26:]
     records = MemoryRecords()
     records.put(key, seal(key, reserved))
     other = Shard(records=records)
     found = other.get(b"k")
     assert found is not None
-    assert (b"1", 5, 6) == (found.value, found.lease, found.expiry_ms)
+    assert (b"1", 0, 6) == (found.value, found.lease, found.expiry_ms)
     other.one(Put(b"k", b"2"))
     assert entry(b"k", b"2", version=2, create=1, mod=2) == other.get(b"k")
     other.assert_verified()

@@ -185,7 +185,13 @@ NUMBERS = st.integers(0, 4)
 COMPARED = st.builds(
     Condition,
     KEYS,
-    st.sampled_from([kind for kind in ConditionKind if kind not in (ConditionKind.ABSENT, ConditionKind.EXISTS)]),
+    st.sampled_from(
+        [
+            kind
+            for kind in ConditionKind
+            if kind not in (ConditionKind.ABSENT, ConditionKind.EXISTS, ConditionKind.GUARD)
+        ]
+    ),
     st.sampled_from(Comparison),
     NUMBERS,
     VALUES,

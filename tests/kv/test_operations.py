@@ -66,4 +66,8 @@ def test_every_operation_is_listed() -> None:
     """One that is not could be made, and neither logged nor forwarded."""
     exported = [getattr(operations, name) for name in operations.__all__]
     kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
-    assert kinds - {Operation, KeyOperation, operations.KeyUpkeep} == set(KINDS.values()) == set(TAGS)
+    assert (
+        kinds - {Operation, KeyOperation, operations.KeyUpkeep, operations.LeaseOperation}
+        == set(KINDS.values())
+        == set(TAGS)
+    )

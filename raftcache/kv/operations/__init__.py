@@ -14,6 +14,15 @@ from raftcache.kv.operations.delete import Delete
 from raftcache.kv.operations.evict import Evict
 from raftcache.kv.operations.get import Get
 from raftcache.kv.operations.increment import Increment
+from raftcache.kv.operations.lease import (
+    GetLease,
+    GrantLease,
+    KeepAlive,
+    LeaseOperation,
+    Lock,
+    ObserveLock,
+    RevokeLease,
+)
 from raftcache.kv.operations.namespaces import Purge, SetNamespaces
 from raftcache.kv.operations.operation import Access, Command, KeyOperation, Operation, list_operations
 from raftcache.kv.operations.put import Put, PutMany
@@ -56,12 +65,18 @@ __all__ = [
     "Expire",
     "Failure",
     "Get",
+    "GetLease",
     "GetResult",
+    "GrantLease",
     "Increment",
     "IncrementResult",
+    "KeepAlive",
     "KeyEntry",
     "KeyOperation",
     "KeyUpkeep",
+    "LeaseOperation",
+    "Lock",
+    "ObserveLock",
     "OpenSession",
     "Operation",
     "PickKey",
@@ -71,6 +86,7 @@ __all__ = [
     "PutManyResult",
     "Renew",
     "Result",
+    "RevokeLease",
     "Scan",
     "ScanResult",
     "SessionResult",
@@ -106,6 +122,12 @@ list_operations(
         16: Get,
         17: Scan,
         18: TimeToLive,
+        25: GrantLease,
+        26: KeepAlive,
+        27: RevokeLease,
+        28: GetLease,
+        29: Lock,
+        30: ObserveLock,
         35: SetNamespaces,
         36: Purge,
         40: Evict,

@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 from struct import Struct
 
+from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE
+from raftcache.kv.leases import check_lease
 from raftcache.kv.lifetime import TtlKind
-from raftcache.kv.limits import KvLimits, check_lease, check_value
+from raftcache.kv.limits import KvLimits, check_value
 from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.kv.operations.timed_write import TimedWrite
 from raftcache.kv.results import WriteResult
@@ -30,11 +32,14 @@ class CompareAndSwap(TimedWrite):
     namespace: int = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
 
+    def feature_level(self) -> int:
+        return CACHE if self.lease else TimedWrite.feature_level(self)
+
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_value(self.expected or b"", limits)
-        check_lease(self.lease)
+        check_lease(self.lease, self.key)
         return slot
 
     def request_bytes(self) -> int:
@@ -44,7 +49,7 @@ class CompareAndSwap(TimedWrite):
         entry = state.get(self.key)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
-        state.put(self.key, self.value, state.lifetime(self.ttl_ms, self.ttl_kind, entry))
+        state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision)
 
     def encode(self, writer: FieldWriter) -> None:

@@ -8,6 +8,7 @@ from struct import Struct
 from typing import Any, Final, assert_never
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.feature_level import CACHE
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, FieldReader
 from raftcache.kv.layout import MalformedBytes
@@ -34,6 +35,8 @@ class ConditionKind(IntEnum):
     MOD_REVISION = 4
     CREATE_REVISION = 5
     VALUE = 6
+    GUARD = 7
+    """The key's slot has seen no token above `number` of the lock `value`. It stands first, and refuses the command if it fails."""
 
 
 class Comparison(IntEnum):
@@ -70,11 +73,13 @@ class Condition:
         check_key(self.key, limits)
         check_value(self.value, limits)
         check_integer("number of a condition", self.number, lo=0)
+        if self.kind is ConditionKind.GUARD and not (self.number and self.value):
+            raise InvalidRequest("a guard needs the name of a lock, and its token", metadata={"field": "guard"})
         if self.kind in (ConditionKind.ABSENT, ConditionKind.EXISTS) and self.comparison != Comparison.EQUAL:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 
     def holds(self, state: Evaluation) -> bool:
-        """Whether it is true of the state."""
+        """Whether it is true of the state. Raises: `Fenced`."""
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
             case ConditionKind.ABSENT:
@@ -90,6 +95,9 @@ class Condition:
             case ConditionKind.VALUE:
                 # As in etcd: an absent key has no value, and every comparison with it is false, NOT_EQUAL too.
                 return entry is not None and compare(entry.value, self.value)
+            case ConditionKind.GUARD:
+                state.guard(self.key, self.value, self.number)
+                return True
             case _:
                 assert_never(self.kind)
 
@@ -100,6 +108,11 @@ Conditions = tuple[Condition, ...]
 def all_hold(conditions: Conditions, state: Evaluation) -> bool:
     """Whether all of them are true; no condition is."""
     return all(condition.holds(state) for condition in conditions)
+
+
+def is_guarded(conditions: Conditions) -> bool:
+    """Whether they begin with a guard."""
+    return bool(conditions) and conditions[0].kind is ConditionKind.GUARD
 
 
 def bytes_of(conditions: Conditions) -> int:
@@ -114,6 +127,9 @@ class ConditionalWrite(KeyOperation):
 
     conditions: Conditions
     return_previous: bool
+
+    def feature_level(self) -> int:
+        return CACHE if is_guarded(self.conditions) else KeyOperation.feature_level(self)
 
     def has_conditions(self) -> bool:
         return bool(self.conditions)

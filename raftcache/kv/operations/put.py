@@ -11,6 +11,7 @@ from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, EXTENDED, KEY, LEASE, STAMPED, TTL, TTL_MS, VALUE, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE, FIRST_NAMED, MalformedBytes
+from raftcache.kv.leases import check_lease
 from raftcache.kv.lifetime import TTL_MS_MAX, TtlKind, check_ttl
 from raftcache.kv.limits import (
     KEY_BYTES_CEILING,
@@ -18,7 +19,6 @@ from raftcache.kv.limits import (
     KvLimits,
     all_fit,
     check_key,
-    check_lease,
     check_namespace,
     check_value,
 )
@@ -29,6 +29,7 @@ from raftcache.kv.operations.conditions import (
     all_hold,
     bytes_of,
     encode_conditions,
+    is_guarded,
     read_conditions,
 )
 from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
@@ -61,7 +62,7 @@ class Put(ConditionalWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
 
     def feature_level(self) -> int:
-        return CACHE if self.ttl_ms or self.ttl_kind else BASE
+        return CACHE if self.ttl_ms or self.ttl_kind or self.lease or is_guarded(self.conditions) else BASE
 
     def is_plain(self) -> bool:
         """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
@@ -78,7 +79,7 @@ class Put(ConditionalWrite):
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_ttl(self.ttl_ms, self.ttl_kind)
-        check_lease(self.lease)
+        check_lease(self.lease, self.key)
         self.check_conditions(limits)
         return slot
 
@@ -90,7 +91,7 @@ class Put(ConditionalWrite):
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
-        state.put(self.key, self.value, state.lifetime(self.ttl_ms, self.ttl_kind, entry))
+        state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
     def encode(self, writer: FieldWriter) -> None:

@@ -44,7 +44,7 @@ class Touch(TimedWrite):
     def evaluate(self, state: Evaluation) -> WriteResult:
         entry = state.get(self.key)
         if entry is not None:
-            state.retime(self.key, state.lifetime(self.ttl_ms, self.ttl_kind, entry))
+            state.retime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
     def encode(self, writer: FieldWriter) -> None:

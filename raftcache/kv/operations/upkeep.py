@@ -11,6 +11,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest
 from raftcache.feature_level import CACHE
 from raftcache.ids import Slot, Term
+from raftcache.kv import leases
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.kv.key_table import KeyTable
@@ -85,7 +86,10 @@ class Expire(KeyUpkeep):
 
     def carry_out(self, table: KeyTable) -> None:
         expired = [key for key in dict.fromkeys(self.keys) if table.is_expired(key, self.namespace)]
-        table.remove(expired, self.namespace, ChangeKind.EXPIRED)
+        if self.namespace == leases.LEASES:
+            leases.expire(table, expired)
+        else:
+            table.remove(expired, self.namespace, ChangeKind.EXPIRED)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Expire":

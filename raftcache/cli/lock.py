@@ -1,0 +1,119 @@
+"""`raftcache lock NAME -- COMMAND`: runs a program under a lock.
+
+The lock is released only after the program has ended, and the program is ended before a lost lock can pass on.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+from contextlib import suppress
+from threading import Event
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.exits import Exit, Failure
+from raftcache.cli.failures import reported
+from raftcache.cli.options import Target, duration, target_options
+from raftcache.cli.output import printable
+
+if TYPE_CHECKING:
+    from raftcache.client.leases import Lock
+    from raftcache.client.results import Holder
+
+GRACE = 0.05
+"""Of the TTL, from SIGTERM to SIGKILL: half of what is left when the lock counts as lost."""
+LOOK_SECONDS = 0.02
+SIGNALLED = 128
+"""Plus its number: how shells report the end by a signal."""
+
+
+@click.command()
+@click.argument("name")
+@click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
+@click.option(
+    "--ttl",
+    type=duration,
+    default="15s",
+    metavar="DURATION",
+    show_default=True,
+    help="How long the lock outlives a holder that has died.",
+)
+@click.option("--wait", type=duration, metavar="DURATION", help="Give up after so long; by default never.")
+@click.option("--no-wait", is_flag=True, help="Give up if the lock is held.")
+@target_options
+def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target) -> None:
+    """Run a program under a lock. Without a program, show who holds it.
+
+    The program gets the fencing token as RAFTCACHE_LOCK_TOKEN, and RAFTCACHE_GUARD for `put --guard`. If the lock is lost it gets
+    SIGTERM, then SIGKILL. The exit code is the program's, or 6: the lock is held, or 7: it was lost.
+
+    \b
+    raftcache lock backup -- ./backup.sh
+    raftcache lock backup --no-wait -- ./backup.sh
+    raftcache lock backup                             exit code 3 if it is free
+    """
+    from raftcache.cli.endpoints import require_cluster
+    from raftcache.client.errors import LockHeld, LockLost
+    from raftcache.client.sync_client import Client
+
+    require_cluster(target)
+    # Not `open_client`: that one serves one thread only.
+    with (
+        reported(writes=False),
+        Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
+    ):
+        if not command:
+            holder = client.lock_holder(name)
+            if holder is None:
+                raise Failure(f"nobody holds the lock {name}", code=Exit.NOT_FOUND)
+            click.echo(_described(holder))
+            return
+        try:
+            with client.lock(
+                name, ttl=ttl, wait=0 if no_wait else wait, value=f"{socket.gethostname()}:{os.getpid()}"
+            ) as held:
+                code = _run(command, name, held, ttl)
+        except LockHeld as error:
+            hint = _described(error.holder) if error.holder else ""
+            raise Failure(f"somebody else holds the lock {name}", code=Exit.PRECONDITION, hint=hint) from error
+        except LockLost as error:
+            raise Failure(f"the lock {name} was lost; {command[0]} may not have finished", code=Exit.UNKNOWN) from error
+    click.get_current_context().exit(code if code >= 0 else SIGNALLED - code)
+
+
+def _described(holder: "Holder") -> str:
+    return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
+
+
+def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
+    """Runs the program to its end, and passes signals on to it."""
+    told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
+    # In a process group of its own, signals reach its children too. But it could not read a terminal there.
+    apart = not os.isatty(0)
+    try:
+        program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
+    except OSError as error:
+        raise Failure(f"{command[0]} cannot be run: {error.strerror}", code=Exit.USAGE) from error
+
+    def send(number: int, _: object = None) -> None:
+        if apart:
+            with suppress(ProcessLookupError):
+                os.killpg(program.pid, number)
+        elif number != signal.SIGINT:  # The terminal has sent it that.
+            program.send_signal(number)
+
+    handlers = {number: signal.signal(number, send) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    try:
+        while program.poll() is None:
+            if held.lost.wait(LOOK_SECONDS):
+                send(signal.SIGTERM)
+                with suppress(subprocess.TimeoutExpired):
+                    program.wait(GRACE * ttl)
+                send(signal.SIGKILL)
+                break
+        return program.wait()
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
