@@ -78,6 +78,8 @@ def python_reference() -> str:
     for name, module in modules.items():
         parts.append(f"## {name}\n\n{_text(module)}\n")
         parts += [_function(name, getattr(module, each)) for each in module.__all__]
+    parts += ["## Caching\n", _function("raftcache", vars(raftcache)["cached"])]
+    parts += [f"## codecs\n\n{_text(raftcache.codecs)}\n", _function("codecs", vars(raftcache.codecs)["signed_pickle"])]
     parts.append("## Results and parameters\n")
     parts += [f"### {each.__name__}\n\n{_text(each)}\n\n{_fields(each)}" for each in records]
     parts.append("## Errors\n\nAll are kinds of `RaftCacheError`. *Definite*: the request certainly had no effect.\n")

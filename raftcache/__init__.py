@@ -9,6 +9,7 @@ from importlib import import_module
 
 _HOMES = {
     "raftcache.client.async_client": ("AsyncClient",),
+    "raftcache.client.caching": ("cached",),
     "raftcache.client.errors": (
         "AmbiguousResult",
         "ClientClosed",
@@ -49,13 +50,13 @@ _HOMES = {
 }
 """Where the names live that are no modules."""
 
-__all__ = ["__version__", "ops", "when", *(name for names in _HOMES.values() for name in names)]  # noqa: PLE0604 - all are text
+__all__ = ["__version__", "codecs", "ops", "when", *(name for names in _HOMES.values() for name in names)]  # noqa: PLE0604 - all are text
 
 
 def __getattr__(name: str) -> object:
     """Imports what is asked for, and keeps it."""
     found: object
-    if name in ("ops", "when"):
+    if name in ("codecs", "ops", "when"):
         found = import_module(f"raftcache.client.{name}")
     elif name == "__version__":
         found = import_module("raftcache.version").VERSION

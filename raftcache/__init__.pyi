@@ -1,8 +1,10 @@
 """The types of what `__init__.py` imports when it is first used; a test holds the two together."""
 
+from raftcache.client import codecs as codecs
 from raftcache.client import ops as ops
 from raftcache.client import when as when
 from raftcache.client.async_client import AsyncClient as AsyncClient
+from raftcache.client.caching import cached as cached
 from raftcache.client.errors import AmbiguousResult as AmbiguousResult
 from raftcache.client.errors import ClientClosed as ClientClosed
 from raftcache.client.errors import ConditionFailed as ConditionFailed

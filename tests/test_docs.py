@@ -188,7 +188,7 @@ def unknown(span: str) -> bool:
     if re.fullmatch(r"_?[A-Z][a-z]+\w*", span) and span != "Protocol" and not hasattr(builtins, span):
         return span not in every
     if re.fullmatch(r"raftcache_[a-z_]+", span):
-        return not any(metric.name == span for metric in METRICS)
+        return span not in modules["testing"] and not any(metric.name == span for metric in METRICS)
     if re.fullmatch(r"[a-z_]+\.[a-z]\w+", span):
         module, _, name = span.partition(".")
         return not is_setting(span) and name not in modules.get(module, ()) and not hasattr(raftcache, name)

@@ -58,6 +58,7 @@ BANNED_CALLS: Mapping[str, str] = {
 }
 
 ALLOWED_CALLS: Mapping[str, str] = {
+    "raftcache/client/codecs.py: pickle.loads": "only bytes that were signed with the program's own secret",
     "raftcache/clock.py: time.monotonic_ns": "the one place that reads a clock",
     "raftcache/clock.py: time.clock_gettime_ns": "the one place that reads a clock",
     "raftcache/clock.py: time.time_ns": "the one place that reads a clock",

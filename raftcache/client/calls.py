@@ -11,10 +11,10 @@ from raftcache.client.batch import BatchRun
 from raftcache.client.course import Core, Course
 from raftcache.client.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.expiry import Duration, milliseconds
-from raftcache.client.flows import NO_SLOT, adopt, is_stale, perform
-from raftcache.client.keys import bounds_of, encode_key
+from raftcache.client.flows import NO_SLOT, adopt, is_stale, perform, run_operation
+from raftcache.client.keys import bounds_of, encode_key, tag_key
 from raftcache.client.leases import ask, ask_about, holder_of
-from raftcache.client.ops import DELETE_RANGE, RANDOM_KEY, SCAN, SHARD_MAP, Operation, age_of, entry_of, get
+from raftcache.client.ops import DELETE_RANGE, RANDOM_KEY, SCAN, SHARD_MAP, Operation, age_of, delete, entry_of, get
 from raftcache.client.options import Consistency
 from raftcache.client.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
 from raftcache.client.routes import shard_map_of
@@ -164,6 +164,11 @@ def random_key(core: Core, *, timeout: float | None = None) -> Flow[bytes | None
     request = kv_pb2.RandomKeyRequest()
     response = yield from perform(core, Course(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False)
     return response.key or None
+
+
+def invalidate_tag(core: Core, tag: str, *, timeout: float | None = None) -> Flow[None]:
+    """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+    yield from run_operation(core, delete(tag_key(tag)), timeout)
 
 
 def shard_map(core: Core, *, timeout: float | None = None) -> Flow[ShardMap]:

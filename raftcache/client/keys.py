@@ -4,7 +4,12 @@ A key may be a `str`: it is sent as UTF-8. A value may not: which encoding a rea
 of any kind are taken for both.
 """
 
+import hashlib
+
 from raftcache.errors import InvalidRequest
+
+NAME_BYTES_MAX = 200
+"""Of a name that becomes part of a key: half of what a key may have by default."""
 
 
 def encode_key(key: str | bytes) -> bytes:
@@ -47,6 +52,20 @@ def after_prefix(prefix: bytes) -> bytes:
     """The first key that is greater than all keys with this prefix; empty if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
+
+
+def shortened(name: str) -> bytes:
+    """A name of any length as part of a key: a long one ends in its hash. Raises: as `encode_key`."""
+    data = encode_key(name)
+    if len(data) < NAME_BYTES_MAX:
+        return data
+    digest = hashlib.sha256(data).hexdigest().encode()
+    return data[: NAME_BYTES_MAX - len(digest)] + digest
+
+
+def tag_key(tag: str) -> bytes:
+    """Where `cached` keeps the token of a tag."""
+    return b"cached-tag:" + shortened(tag)
 
 
 def _bound(key: str | bytes | None) -> bytes:

@@ -395,6 +395,13 @@ class SyncMethods:
         driver = self._here()
         return driver.run(calls.random_key(driver.core, timeout=timeout))
 
+    def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
+        """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+        from raftcache.client import calls
+
+        driver = self._here()
+        return driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
+
     def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """The routing table, as some node knows it now."""
         from raftcache.client import calls
@@ -804,6 +811,13 @@ class AsyncMethods:
 
         driver = self._here()
         return await driver.run(calls.random_key(driver.core, timeout=timeout))
+
+    async def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
+        """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+        from raftcache.client import calls
+
+        driver = self._here()
+        return await driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """The routing table, as some node knows it now."""

@@ -26,6 +26,8 @@ PAGES = (
     "README.md",
     "docs/using/quick-start.md",
     "docs/using/python.md",
+    "docs/using/caching.md",
+    "docs/using/ranges.md",
     "docs/using/recipes.md",
     "docs/using/expiry.md",
     "docs/operating/install.md",

@@ -1,0 +1,203 @@
+"""`@cached`: from a function's arguments to its key, and the wrappers for threads and asyncio. `memo` has the protocol."""
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, ParamSpec, Protocol, TypeVar, cast
+from uuid import UUID
+
+from raftcache.client import codecs
+from raftcache.client.async_client import AsyncClient
+from raftcache.client.codecs import Codec
+from raftcache.client.course import Core
+from raftcache.client.expiry import Duration, milliseconds
+from raftcache.client.memo import Memo, Policy
+from raftcache.client.steps import Flow
+from raftcache.client.sync_client import Client
+from raftcache.errors import InvalidRequest, RaftCacheError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+_LOG = logging.getLogger("raftcache.cached")
+_PLAIN = (type(None), int, float, str, bytes, date, time, timedelta, Decimal, Enum, UUID)
+"""Types whose `repr` says all about a value, and the same in every process."""
+
+
+class CachedFunction(Protocol[P, T_co]):
+    """What `cached` makes of a function."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Drops the result for these arguments. To be awaited if the function is."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]": ...
+
+
+def cached(
+    client: Client | AsyncClient,
+    *,
+    ttl: Duration,
+    key: str | Callable[..., str] | None = None,
+    tags: Sequence[str] | Callable[..., Iterable[str]] = (),
+    negative_ttl: Duration | None = None,
+    stale_ttl: Duration | None = None,
+    jitter: float = 0.1,
+    codec: Codec = codecs.JSON,
+    compute_timeout: Duration = 30.0,
+    fail_open: bool = True,
+) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
+    """Keeps the results of a function in the cluster. One caller of all processes computes a result; the others wait for it.
+
+    A function needs a `Client`, a coroutine function an `AsyncClient`. Exceptions are not cached.
+
+    - `ttl`: how long a result is fresh; `negative_ttl`: the same for None. `jitter` shortens each by up to this share.
+    - `stale_ttl`: for so much longer, callers take the old result instead of waiting for the one who computes.
+    - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the function's
+      name with all arguments. `function.invalidate(...)` drops one result, `client.invalidate_tag` all with a tag.
+    - `compute_timeout`: after so long another caller computes too. Nobody waits longer than twice this.
+    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise.
+    """
+    if not 0 <= jitter < 1:
+        raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
+    policy = Policy(
+        ttl=milliseconds("ttl", ttl) / 1000,
+        negative_ttl=milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
+        stale_ttl=milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
+        jitter=jitter,
+        compute_timeout=milliseconds("compute_timeout", compute_timeout) / 1000,
+        codec=codec,
+    )
+
+    def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
+        if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
+            raise TypeError(f"{function.__qualname__}: `def` is cached with a Client, `async def` with an AsyncClient")
+        cache = _FunctionCache(function, policy, key, tags, fail_open=fail_open)
+        call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
+        # A real function, so that it works as a method and frameworks see whether to await it.
+        wrapper: Any = functools.wraps(function)(call)
+        wrapper.invalidate = invalidate
+        return cast(CachedFunction[P, T], wrapper)
+
+    return decorate
+
+
+class _FunctionCache:
+    """One decorated function."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        policy: Policy,
+        key: str | Callable[..., str] | None,
+        tags: Sequence[str] | Callable[..., Iterable[str]],
+        *,
+        fail_open: bool,
+    ) -> None:
+        if key is None and function.__name__ == "<lambda>":
+            raise TypeError("a lambda has no name to make keys of: give `key`")
+        self._function = function
+        self._name = f"{function.__module__}.{function.__qualname__}"
+        self._signature = inspect.signature(function)
+        self._policy = policy
+        self._key = key
+        self._tags = tags if callable(tags) else _listed(tags)
+        self._fail_open = fail_open
+
+    def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
+        """The wrapper, and its `invalidate`."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            driver = client._here()
+            memo = self._memo(driver.core, args, kwargs)
+            hit = driver.run(self._forgiving(memo.look()))
+            if hit is not None:
+                return hit.value
+            try:
+                return driver.run(self._keep(memo, self._function(*args, **kwargs)))
+            finally:
+                driver.run(memo.release())
+
+        def invalidate(*args: Any, **kwargs: Any) -> None:
+            driver = client._here()
+            driver.run(self._memo(driver.core, args, kwargs).invalidate())
+
+        return call, invalidate
+
+    def for_asyncio(self, client: AsyncClient) -> tuple[Callable[..., Any], Callable[..., Any]]:
+        """The same, to be awaited."""
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            driver = client._here()
+            memo = self._memo(driver.core, args, kwargs)
+            hit = await driver.run(self._forgiving(memo.look()))
+            if hit is not None:
+                return hit.value
+            try:
+                return await driver.run(self._keep(memo, await self._function(*args, **kwargs)))
+            finally:
+                await driver.run(memo.release())
+
+        async def invalidate(*args: Any, **kwargs: Any) -> None:
+            driver = client._here()
+            await driver.run(self._memo(driver.core, args, kwargs).invalidate())
+
+        return call, invalidate
+
+    def _memo(self, core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Memo:
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        if self._key is None:
+            key = self._name + _spelled(list(bound.arguments.values()))
+        elif callable(self._key):
+            key = self._key(*bound.args, **bound.kwargs)
+        else:
+            key = self._key.format_map(bound.arguments)
+        if callable(self._tags):
+            tags = _listed(self._tags(*bound.args, **bound.kwargs))
+        else:
+            tags = [tag.format_map(bound.arguments) for tag in self._tags]
+        return Memo(core, self._policy, key, tags)
+
+    def _keep(self, memo: Memo, result: Any) -> Flow[Any]:
+        """Stores a result, and returns it as a hit would: what the codec changes must not depend on who computed."""
+        codec, data = self._policy.codec, None
+        if result is not None:
+            data = codec.encode(result)
+            result = codec.decode(data)
+        yield from self._forgiving(memo.store(data))
+        return result
+
+    def _forgiving(self, flow: Flow[T]) -> Flow[T | None]:
+        try:
+            return (yield from flow)
+        except RaftCacheError as error:
+            if not self._fail_open:
+                raise
+            _LOG.warning("%s runs without its cache: %s", self._name, error)
+            return None
+
+
+def _listed(tags: Iterable[str]) -> list[str]:
+    if isinstance(tags, str):
+        raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
+    return list(tags)
+
+
+def _spelled(value: object) -> str:
+    """An argument as text that is equal in all processes. Raises: `TypeError` where there is none."""
+    if isinstance(value, _PLAIN):
+        return repr(value)
+    if isinstance(value, list | tuple):
+        return f"({','.join(map(_spelled, value))})"
+    if isinstance(value, set | frozenset):
+        return f"set({','.join(sorted(map(_spelled, value)))})"
+    if isinstance(value, dict):
+        return f"dict({','.join(sorted(map(_spelled, value.items())))})"
+    raise TypeError(f"cached cannot make a key of a {type(value).__name__}: give `key`, as in key='user:{{user.id}}'")

@@ -1,0 +1,173 @@
+"""One result of a `cached` function in the cluster: who computes it, and whether it may be stored. Flows, see `steps`.
+
+    {cached:KEY}         the result, and the seal of its tags
+    {cached:KEY}:claim   a random token, while somebody computes
+    cached-tag:TAG       a random token
+
+Rules of this file:
+- invalidating a key deletes result and claim together. A result is stored only while the claim has the token that it had before
+  the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache at Facebook", 3.2.1);
+- invalidating a tag deletes its token. Tags lie in other slots, so they are checked on every read: the seal is a hash of the
+  tokens as they were before the computation;
+- losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
+- whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
+  `compute_timeout` would never be cached;
+- ages are read from remaining TTLs: the clocks of clients are never compared.
+"""
+
+import hashlib
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from struct import Struct
+from typing import Any
+
+from raftcache.client import ops, when
+from raftcache.client.calls import get_many
+from raftcache.client.codecs import Codec
+from raftcache.client.course import Core
+from raftcache.client.flows import run_operation
+from raftcache.client.keys import shortened, tag_key
+from raftcache.client.results import Entry
+from raftcache.client.steps import Flow, Pause
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError
+
+OVERDUE_SECONDS = 3600.0
+"""How long a claim stays after it is overdue, for a late result."""
+POLL_SECONDS_MIN = 0.005
+POLL_SECONDS_MAX = 0.2
+"""Pauses of a waiting caller double: it adds little to a short computation, and asks five times a second during a long one."""
+TOKEN_BYTES = 16
+
+_HEAD = Struct(">16sd?")
+"""Seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
+_FORMAT = b"raftcache memo 1"
+"""Goes into the seal, so results of another format are misses."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """The parameters of `cached`; times in seconds."""
+
+    ttl: float
+    negative_ttl: float
+    stale_ttl: float
+    jitter: float
+    compute_timeout: float
+    codec: Codec
+
+
+@dataclass(frozen=True, slots=True)
+class Hit:
+    """A stored result."""
+
+    value: Any
+    fresh: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The right to store a result."""
+
+    token: bytes
+    revision: int
+    seal: bytes
+
+
+class Memo:
+    """One call of a cached function: `look`, and after a miss `store` or `release`."""
+
+    def __init__(self, core: Core, policy: Policy, key: str, tags: list[str]) -> None:
+        self._core = core
+        self._policy = policy
+        self._key = b"{cached:%b}" % shortened(key)
+        self._claim_key = self._key + b":claim"
+        self._tag_keys = sorted({tag_key(tag) for tag in tags})
+        self._claim: Claim | None = None
+
+    def look(self) -> Flow[Hit | None]:
+        """The result, after waiting for another caller if need be. None: this caller is to compute it."""
+        clock, pause = self._core.clock, POLL_SECONDS_MIN
+        # Time for one caller to die and the next to succeed. Without a bound, callers of a failing function would queue up.
+        give_up_ns = clock.monotonic_ns() + 2 * self._policy.compute_timeout * NS_PER_SECOND
+        while True:
+            entry, *tags = yield from get_many(self._core, [self._key, *self._tag_keys], consistency="linearizable")
+            hit = self._hit(entry, tags)
+            if hit is not None and hit.fresh:
+                return hit
+            if (yield from self._try_claim(entry)):
+                return None
+            if hit is not None or clock.monotonic_ns() >= give_up_ns:
+                return hit
+            yield Pause(pause)
+            pause = min(2 * pause, POLL_SECONDS_MAX)
+
+    def store(self, data: bytes | None) -> Flow[None]:
+        """Stores the encoded result, unless it was invalidated since `look`."""
+        policy, claim = self._policy, self._claim
+        if claim is None:
+            return
+        ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
+        value = _HEAD.pack(claim.seal, policy.stale_ttl, data is None) + (data or b"")
+        put = ops.put(self._key, value, ttl=ttl + policy.stale_ttl)
+        store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
+        yield from run_operation(self._core, store, None)
+        self._claim = None
+
+    def release(self) -> Flow[None]:
+        """Lets the next caller compute, if nothing was stored. Where that fails, the claim becomes overdue by itself."""
+        if self._claim is not None:
+            with suppress(RaftCacheError):
+                yield from run_operation(
+                    self._core, ops.delete(self._claim_key, if_revision=self._claim.revision), None
+                )
+
+    def invalidate(self) -> Flow[None]:
+        """Drops the result, and any that is being computed."""
+        yield from run_operation(self._core, ops.txn(then=[ops.delete(self._key), ops.delete(self._claim_key)]), None)
+
+    def _hit(self, entry: Entry | None, tags: list[Entry | None]) -> Hit | None:
+        if entry is None or len(entry.value) < _HEAD.size:
+            return None
+        seal, stale_seconds, is_none = _HEAD.unpack_from(entry.value)
+        if seal != self._seal([b"" if tag is None else tag.value for tag in tags]):
+            return None
+        try:
+            value = None if is_none else self._policy.codec.decode(entry.value[_HEAD.size :])
+        except ValueError:
+            return None
+        return Hit(value, fresh=entry.ttl > stale_seconds)
+
+    def _try_claim(self, entry: Entry | None) -> Flow[bool]:
+        """Fails if another caller computes, or has replaced `entry` since."""
+        held = yield from run_operation(self._core, ops.get(self._claim_key), None, "linearizable")
+        if held is not None and held.ttl > OVERDUE_SECONDS:
+            return False
+        seal = self._seal((yield from self._tag_tokens()))
+        token = os.urandom(TOKEN_BYTES) if held is None else held.value
+        unchanged = [
+            when.revision(self._key) == (0 if entry is None else entry.revision),
+            when.revision(self._claim_key) == (0 if held is None else held.revision),
+        ]
+        put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS)
+        taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
+        if taken:
+            self._claim = Claim(token, taken.revision, seal)
+        return taken.succeeded
+
+    def _tag_tokens(self) -> Flow[list[bytes]]:
+        """Creates those that are absent, and lets all outlive the result."""
+        policy, tokens = self._policy, []
+        needed = policy.compute_timeout + max(policy.ttl, policy.negative_ttl) + policy.stale_ttl
+        ttl = needed + OVERDUE_SECONDS
+        for key in self._tag_keys:
+            token = os.urandom(TOKEN_BYTES)
+            found = (yield from run_operation(self._core, ops.cas(key, None, token, ttl=ttl), None)).current
+            if found is not None and found.ttl < needed:
+                yield from run_operation(self._core, ops.touch(key, ttl), None)
+            tokens.append(token if found is None else found.value)
+        return tokens
+
+    def _seal(self, tokens: list[bytes]) -> bytes:
+        return hashlib.sha256(b"\0".join([_FORMAT, self._policy.codec.name.encode(), *tokens])).digest()[:16]

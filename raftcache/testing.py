@@ -1,0 +1,84 @@
+"""The pytest plugin: `raftcache_cluster`, a real cluster for the tests of programs that use raftcache.
+
+pytest loads this module wherever raftcache is installed, so it imports the client only when a test asks for the fixture. The
+cluster is one of `raftcache dev`, with a state directory of its own: the user's commands never find it.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+import raftcache
+
+PATIENCE_SECONDS = 60.0
+"""Timeout of the fixture's client: machines that run tests are busy."""
+_DEV = (sys.executable, "-m", "raftcache.cli", "dev")
+
+
+class LocalCluster:
+    """Node processes on free ports of this machine. Nodes are numbered from 1."""
+
+    def __init__(self, endpoints: str, environment: dict[str, str]) -> None:
+        self.endpoints = endpoints
+        """For `Client`, `AsyncClient` or RAFTCACHE_ENDPOINTS."""
+        self.client = raftcache.Client(endpoints, timeout=PATIENCE_SECONDS)
+        """Open until the test ends."""
+        self._environment = environment
+        self._killed: set[int] = set()
+
+    def kill(self, node: int) -> None:
+        """Ends a node as `kill -9` does."""
+        subprocess.run([*_DEV, "kill", str(node)], env=self._environment, check=True)
+        self._killed.add(node)
+
+    def restart(self) -> None:
+        """Starts the killed nodes again, with their data."""
+        if self._killed:
+            subprocess.run([*_DEV, "start", *map(str, sorted(self._killed))], env=self._environment, check=True)
+            self._killed.clear()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """The shape of the cluster, in pytest's configuration file."""
+    parser.addini("raftcache_nodes", "Nodes of the raftcache_cluster fixture.", default="1")
+    parser.addini("raftcache_shards", "Shards of the raftcache_cluster fixture.", default="2")
+
+
+@pytest.fixture
+def raftcache_cluster(_raftcache_nodes: tuple[str, dict[str, str]]) -> Iterator[LocalCluster]:
+    """A running raftcache cluster whose default namespace is empty. Its processes are shared by the tests of a session."""
+    cluster = LocalCluster(*_raftcache_nodes)
+    with cluster.client:
+        cluster.client.delete_range(start=b"\0")
+        yield cluster
+        cluster.restart()
+
+
+@pytest.fixture(scope="session")
+def _raftcache_nodes(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[str, dict[str, str]]]:
+    """The endpoints, and the environment in which `raftcache dev` finds the cluster."""
+    directory = tmp_path_factory.mktemp("raftcache")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCACHE_")}
+    environment |= {"XDG_STATE_HOME": str(directory), "TMPDIR": str(directory)}
+    shape = [f"--{name}={pytestconfig.getini(f'raftcache_{name}')}" for name in ("nodes", "shards")]
+    log = directory / "dev.log"
+    with (
+        log.open("w") as errors,
+        subprocess.Popen(
+            [*_DEV, "--random-ports", *shape], env=environment, stdout=subprocess.PIPE, stderr=errors
+        ) as dev,
+    ):
+        try:
+            assert dev.stdout is not None
+            ready = dev.stdout.readline()
+            if not ready:
+                pytest.fail(f"the raftcache cluster did not start:\n{log.read_text()}", pytrace=False)
+            yield ",".join(json.loads(ready)["endpoints"]), environment
+        finally:
+            dev.terminate()
