@@ -87,9 +87,9 @@ from raftcache.kv.state_hash import StateHash
 
 FINGERPRINTS_AT_ONCE = 4096
 """A state with fewer keys is covered before it serves anything."""
-STORE_RECORDS = 64
+STORE_RECORDS = 32
 STORE_BYTES = 256 << 10
-"""Of one `store_some`: small records take 1 to 2 us each, large ones 1 us per KiB."""
+"""Of one `store_some`: small records take 2 us each, and 10 where each is alone on its page; large ones 1 us per KiB."""
 STORE_PAGES = 6
 STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""

@@ -58,7 +58,7 @@ _OPERATORS: Final[dict[Comparison, Callable[[Any, Any], bool]]] = {
 }
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True)
 class Condition:
     """One comparison on one key. `number` serves VERSION and the revisions, `value` serves VALUE."""
 
