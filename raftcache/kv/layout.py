@@ -160,11 +160,6 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     return 0, b""
 
 
-def lease_of(record: bytes) -> int:
-    """The lease of a verified record; 0: none."""
-    return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] else 0
-
-
 def expiry_of(record: bytes) -> int:
     """When the key of a verified record expires, in shard time; 0: never."""
     return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] else 0
