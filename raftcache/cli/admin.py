@@ -116,6 +116,26 @@ class AdminClient:
         """Changes a setting of the whole cluster."""
         return self._change("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
+    def create_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
+        """Returns what was done, in words; so do the next two."""
+        request = admin_pb2.CreateNamespaceRequest(name=name, settings=settings)
+        return self._change("CreateNamespace", request, admin_pb2.CreateNamespaceResponse).description
+
+    def change_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
+        """Changes the settings that are set."""
+        request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
+        return self._change("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse).description
+
+    def drop_namespace(self, name: str) -> str:
+        """Drops it with all its keys."""
+        request = admin_pb2.DropNamespaceRequest(name=name)
+        return self._change("DropNamespace", request, admin_pb2.DropNamespaceResponse).description
+
+    def namespaces(self, name: str) -> list[admin_pb2.Namespace]:
+        """One namespace, or all without a name."""
+        request = admin_pb2.ListNamespacesRequest(name=name)
+        return list(self._read("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
+
     # --- Asking -------------------------------------------------------------------------------------------------------
 
     def _read(self, name: str, request: Message, response: type[Response]) -> Response:

@@ -22,7 +22,7 @@ import click
 
 from raftcache.cli.exits import Exit
 from raftcache.cli.latencies import Latencies
-from raftcache.cli.options import Target, duration, size, target_options
+from raftcache.cli.options import Target, duration, keys_options, size
 from raftcache.cli.output import JSON, Document, note, output_option, table, write_json
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Measured:
     help="direct: ask the leaders; gateway: ask the endpoints, which forward.",
 )
 @click.option("--keep", is_flag=True, help="Do not remove the keys.")
-@target_options
+@keys_options
 @output_option
 def bench(
     clients: int,
@@ -133,7 +133,9 @@ def bench(
 async def _run(load: Load, target: Target, routing: "Routing", *, keep: bool) -> Measured:
     from raftcache.client import AsyncClient, ops
 
-    async with AsyncClient(target.endpoints, routing=routing, timeout=target.timeout, tls=target.tls) as client:
+    async with AsyncClient(
+        target.endpoints, routing=routing, timeout=target.timeout, tls=target.tls, namespace=target.namespace
+    ) as client:
         # Where nobody answers there is nothing to write, nor to remove afterwards.
         await client.ping()
         note(f"writing {load.keys} keys of {load.size} bytes under {load.prefix.decode()}")

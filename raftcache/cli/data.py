@@ -25,11 +25,11 @@ from raftcache.cli.options import (
     complete_key,
     duration,
     key_option,
+    keys_options,
     no_more,
     read_file,
     take_key,
     take_keys,
-    target_options,
     text_bytes,
 )
 from raftcache.cli.output import JSON, Document, bytes_document, note, output_option, printable, write_json, write_value
@@ -67,7 +67,12 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
     require_cluster(target)
     kept = kept_clients.get((target, consistency)) if kept_clients is not None else None
     client = kept or PlainClient(
-        target.endpoints, routing="gateway", timeout=target.timeout, consistency=consistency, tls=target.tls
+        target.endpoints,
+        routing="gateway",
+        timeout=target.timeout,
+        consistency=consistency,
+        tls=target.tls,
+        namespace=target.namespace,
     )
     if kept_clients is None:
         return client
@@ -184,7 +189,7 @@ def entry_document(entry: "Entry | None") -> Document | None:
 @click.option("--touch", type=ttl_value, metavar="TTL", help="Give the key this TTL, atomically with the read.")
 @click.option("--delete", "deletes", is_flag=True, help="Delete the key, atomically with the read.")
 @consistency_option
-@target_options
+@keys_options
 @output_option
 def get(
     words: tuple[str, ...],
@@ -259,7 +264,7 @@ def not_found(keys: list[bytes]) -> Failure:
 @ttl_options(replaces=True)
 @click.option("--lease", type=unsigned_number, metavar="ID", help="The key vanishes when this lease ends.")
 @condition_options
-@target_options
+@keys_options
 @output_option
 def put(
     words: tuple[str, ...],
@@ -350,7 +355,7 @@ def _brief(value: bytes) -> str:
 @key_option
 @click.option("--ignore-missing", is_flag=True, help="Exit with 0 also if a key does not exist.")
 @condition_options
-@target_options
+@keys_options
 @output_option
 def delete(
     words: tuple[str, ...],
@@ -400,7 +405,7 @@ def delete(
 @click.option("--expected-file", type=click.Path(path_type=Path), help="Read EXPECTED from this file.")
 @click.option("--file", type=click.Path(path_type=Path), help="Read NEW from this file; - is standard input.")
 @ttl_options(replaces=True)
-@target_options
+@keys_options
 @output_option
 def cas(
     words: tuple[str, ...],
@@ -452,7 +457,7 @@ def cas(
 @click.option("--min", "minimum", type=whole_number, metavar="N", help="Exit code 6 instead of a lower sum.")
 @click.option("--max", "maximum", type=whole_number, metavar="N", help="Exit code 6 instead of a higher sum.")
 @ttl_options(replaces=False)
-@target_options
+@keys_options
 @output_option
 def incr(
     words: tuple[str, ...],
@@ -498,7 +503,7 @@ def incr(
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read VALUE from this file; - is standard input.")
 @ttl_options(replaces=False)
-@target_options
+@keys_options
 @output_option
 def append(
     words: tuple[str, ...],

@@ -59,6 +59,7 @@ COMMANDS: Table = {
         "shard": ("raftcache.cli.shard:shard", "List shards, locate keys, change replicas."),
         "leader": ("raftcache.cli.leader:leader", "Transfer the leadership of shards."),
         "cluster": ("raftcache.cli.cluster:cluster", "Change settings of the whole cluster."),
+        "namespace": ("raftcache.cli.namespace:namespace", "Create, change, list and drop namespaces."),
         "upgrade": ("raftcache.cli.upgrade:upgrade", "Finish an upgrade, once all nodes run the new release."),
         "bench": ("raftcache.cli.bench:bench", "Put load on a cluster and measure it."),
     },
@@ -155,15 +156,18 @@ class Root(click.Group):
     def _shared_options_last(self, ctx: click.Context, args: list[str]) -> list[str]:
         """`--endpoints a:7400 shard list` as `shard list --endpoints a:7400`: many write first what holds for all commands."""
         path: list[str] = []
-        shared: list[str] = []
+        shared: list[list[str]] = []
         rest, command = list(args), cast(click.Command | None, self)
         while rest and isinstance(command, click.Group):
             if rest[0].partition("=")[0] in SHARED_OPTIONS:
                 end = 1 if "=" in rest[0] else 2
-                shared, rest = shared + rest[:end], rest[end:]
+                shared, rest = [*shared, rest[:end]], rest[end:]
             elif command := command.get_command(ctx, rest[0]):
                 path.append(rest.pop(0))
-        return [*path, *shared, *rest] if path else rest
+        if command is not None and all(parameter.name != "namespace" for parameter in command.params):
+            # A shell in a namespace also runs commands that have no keys.
+            shared = [option for option in shared if not option[0].startswith("--namespace")]
+        return [*path, *(word for option in shared for word in option), *rest] if path else rest
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 SHARED_OPTIONS = frozenset(
-    {"--endpoints", "--endpoint", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "-o", "--output"}
+    {"--endpoints", "--endpoint", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--namespace", "-o", "--output"}
 )
-"""Those of `target_options` and `output_option`, which may stand before the command as well. Each has a value."""
+"""Those of `keys_options` and `output_option`, which may stand before the command as well. Each has a value."""
 
 TIMEOUT = "10s"
 """Two elections and what a slow disk adds to them: a command that is typed during a failover succeeds."""
@@ -95,6 +95,8 @@ class Target:
     timeout: float
     """Seconds for the command as a whole."""
     tls: "Tls | None" = None
+    namespace: str = ""
+    """Of the command's keys; empty: the default one."""
 
 
 def patient(ctx: click.Context, target: Target, seconds: float) -> Target:
@@ -160,6 +162,23 @@ def target_options(function: Decorated) -> Decorated:
     return result
 
 
+def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`target_options` for a command on keys: adds `--namespace`."""
+
+    @click.option(
+        "--namespace",
+        envvar="RAFTCACHE_NAMESPACE",
+        metavar="NAME",
+        help="The namespace of the keys, if not the default one.  [env: RAFTCACHE_NAMESPACE]",
+    )
+    @target_options
+    @functools.wraps(function)
+    def run(*args: Any, namespace: str | None, target: Target, **options: Any) -> Any:
+        return function(*args, target=replace(target, namespace=namespace or ""), **options)
+
+    return run
+
+
 def _target(
     endpoints: str | None, timeout: float, tls_ca: str | None, tls_cert: str | None, tls_key: str | None
 ) -> Target:
@@ -216,7 +235,7 @@ def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str
     names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
     try:
         target = _target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
-        with open_client(target) as client:
+        with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
             entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
             return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
     except (Failure, click.ClickException, RaftCacheError):

@@ -6,7 +6,7 @@ import click
 
 from raftcache.cli.data import open_client
 from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.options import Target, target_options, text_bytes
+from raftcache.cli.options import Target, keys_options, text_bytes
 from raftcache.cli.output import JSON, bytes_document, output_option, printable, write_json
 
 
@@ -15,7 +15,7 @@ from raftcache.cli.output import JSON, bytes_document, output_option, printable,
 @click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
 @click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
 @click.option("--all", "everything", is_flag=True, help="Every key.")
-@target_options
+@keys_options
 @output_option
 def delete_range(
     prefix: bytes | None, start: bytes | None, end: bytes | None, everything: bool, target: Target, output: str
@@ -57,7 +57,7 @@ def _status_line(text: str) -> None:
 
 
 @click.command("random-key")
-@target_options
+@keys_options
 @output_option
 def random_key(target: Target, output: str) -> None:
     """Show a random key. Exit code 3: there is none.

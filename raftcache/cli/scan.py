@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.data import consistency_option, entry_document, open_client
-from raftcache.cli.options import Target, complete_key, target_options, text_bytes
+from raftcache.cli.options import Target, complete_key, keys_options, text_bytes
 from raftcache.cli.output import JSON, note, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ LIMIT = 1_000
 @click.option("--keys-only", is_flag=True, help="Show no values.")
 @click.option("--count", "only_count", is_flag=True, help="Show only the number of keys.")
 @consistency_option
-@target_options
+@keys_options
 @output_option
 def scan(
     words: tuple[str, ...],

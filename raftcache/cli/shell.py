@@ -18,7 +18,7 @@ import click
 from raftcache.cli import data
 from raftcache.cli.dev_state import state_directory
 from raftcache.cli.exits import Exit
-from raftcache.cli.options import Target, target_options
+from raftcache.cli.options import Target, keys_options
 from raftcache.cli.output import note, output_option
 
 PROMPT = "raftcache> "
@@ -28,7 +28,7 @@ ENDS = (["exit"], ["quit"])
 
 
 @click.command()
-@target_options
+@keys_options
 @output_option
 @click.pass_context
 def shell(ctx: click.Context, target: Target, output: str) -> None:

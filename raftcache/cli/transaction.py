@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import click
 
 from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.options import Target, read_file, target_options
+from raftcache.cli.options import Target, keys_options, read_file
 from raftcache.cli.output import JSON, Document, note, output_option, printable, write_json
 from raftcache.cli.ttl_options import ttl_value
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
@@ -63,7 +63,7 @@ PARAMETERS = {"by": "delta"}
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path), required=False)
-@target_options
+@keys_options
 @output_option
 def txn(file: Path | None, target: Target, output: str) -> None:
     """Run a transaction: compare, then write, atomically.

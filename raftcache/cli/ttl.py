@@ -7,7 +7,7 @@ import click
 
 from raftcache.cli.data import not_found, open_client
 from raftcache.cli.failures import reported
-from raftcache.cli.options import Target, TextCommand, complete_key, key_option, no_more, take_key, target_options
+from raftcache.cli.options import Target, TextCommand, complete_key, key_option, keys_options, no_more, take_key
 from raftcache.cli.output import JSON, bytes_document, output_option, write_json
 from raftcache.cli.ttl_options import sliding_option, ttl_value
 
@@ -15,7 +15,7 @@ from raftcache.cli.ttl_options import sliding_option, ttl_value
 @click.command(cls=TextCommand)
 @click.argument("words", metavar="KEY", nargs=-1, shell_complete=complete_key)
 @key_option
-@target_options
+@keys_options
 @output_option
 def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
     """Show how long a key has left to live.
@@ -43,7 +43,7 @@ def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: s
 @click.argument("words", metavar="KEY TTL", nargs=-1, shell_complete=complete_key)
 @key_option
 @sliding_option
-@target_options
+@keys_options
 @output_option
 def touch(words: tuple[str, ...], key_b64: bytes | None, sliding: bool, target: Target, output: str) -> None:
     """Give a key another TTL.
@@ -66,7 +66,7 @@ def touch(words: tuple[str, ...], key_b64: bytes | None, sliding: bool, target: 
 @click.command(cls=TextCommand)
 @click.argument("words", metavar="KEY", nargs=-1, shell_complete=complete_key)
 @key_option
-@target_options
+@keys_options
 @output_option
 def persist(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
     """Remove the TTL of a key.

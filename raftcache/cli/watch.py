@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.data import entry_document
-from raftcache.cli.options import Target, complete_key, target_options, text_bytes
+from raftcache.cli.options import Target, complete_key, keys_options, text_bytes
 from raftcache.cli.output import JSON, bytes_document, note, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     help="Show only this kind of event. May be repeated.",
 )
 @click.option("--events", type=click.IntRange(0), metavar="N", help="End after N events; 0 prints only the position.")
-@target_options
+@keys_options
 @output_option
 def watch(
     key: bytes | None,
@@ -63,7 +63,9 @@ def watch(
     require_cluster(target)
     with (
         reported(writes=False),
-        Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
+        Client(
+            target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls, namespace=target.namespace
+        ) as client,
         client.watch(
             key, prefix=prefix, start=start, end=end, position=position, previous=previous, kinds=kinds
         ) as changes,

@@ -141,7 +141,7 @@ class BatchRun:
         harmless = self._core.sessions is not None or not any(item.operation.kind.writes for item in items)
         chunks = self._chunks(items)
         for endpoint, chunk in chunks:
-            request = kv_pb2.BatchRequest()
+            request = kv_pb2.BatchRequest(namespace=self._core.options.namespace)
             for item in chunk:
                 self._fill(request.operations.add(), item)
             seconds = course.seconds_of_attempt(harmless=harmless)

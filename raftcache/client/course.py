@@ -26,6 +26,7 @@ from raftcache.errors import (
     InvalidRequest,
     LeaseExpired,
     NotLeader,
+    QuotaExceeded,
     RaftCacheError,
     SessionExpired,
     Unavailable,
@@ -94,7 +95,7 @@ def judge(failure: CallFailure, *, writes: bool, stamped: bool, unknown: bool) -
         return Verdict.AGAIN
     return (
         Verdict.AMBIGUOUS
-        if unknown and reason not in (InvalidRequest.reason, LeaseExpired.reason, Fenced.reason)
+        if unknown and reason not in (InvalidRequest.reason, LeaseExpired.reason, Fenced.reason, QuotaExceeded.reason)
         else Verdict.REFUSED
     )
 

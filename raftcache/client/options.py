@@ -1,7 +1,7 @@
 """What a client is told when it is made: where the cluster is, and how to behave. Plain data, checked at once.
 
-Environment variables of `from_env`: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT, RAFTCACHE_CA,
-RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
+Environment variables of `from_env`: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT, RAFTCACHE_NAMESPACE,
+RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
 """
 
 import os
@@ -74,8 +74,12 @@ class Options:
     """Whether writes are exactly-once: repeated until the deadline, and applied once."""
     tls: Tls | None = None
     transport: Transport = "http2"
+    namespace: str = ""
+    """Of all keys; empty: the default one."""
 
     def __post_init__(self) -> None:
+        if str(self.namespace) != self.namespace or not self.namespace.isascii():
+            raise ConfigError(f"namespace is a name such as 'sessions', not {self.namespace!r}")
         if self.transport == "fast":
             object.__setattr__(self, "transport", "http2")
         if self.transport not in TRANSPORTS:
@@ -140,7 +144,8 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
     tls = Tls(ca, cert, key) if ca or cert or key else None
     transport = environ.get("RAFTCACHE_TRANSPORT") or "http2"
-    return {"endpoints": endpoints, "timeout": timeout, "tls": tls, "transport": transport}
+    namespace = environ.get("RAFTCACHE_NAMESPACE", "")
+    return {"endpoints": endpoints, "timeout": timeout, "tls": tls, "transport": transport, "namespace": namespace}
 
 
 def _with_port(endpoint: str) -> str:
@@ -163,6 +168,7 @@ class Configured:
         self,
         endpoints: str | Iterable[str],
         *,
+        namespace: str = "",
         routing: Routing = "direct",
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         consistency: Consistency = "linearizable",
@@ -173,6 +179,7 @@ class Configured:
         """Checks the parameters; the first call connects.
 
         - `endpoints`: `"host:port,host:port"`, `"raftcache://host:port,host:port"`, or a list
+        - `namespace`: where its keys lie; without it, in the default namespace
         - `routing`: `"direct"` asks the leader of each shard; `"gateway"` asks the endpoints, which forward
         - `timeout`: seconds that a call may take, retries included
         - `consistency`: of reads; `"stale"` is answered by any replica
@@ -182,6 +189,7 @@ class Configured:
         """
         self._options = Options(
             endpoints=parse_endpoints(endpoints),
+            namespace=namespace,
             routing=routing,
             timeout=timeout,
             consistency=consistency,
@@ -196,7 +204,7 @@ class Configured:
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
-        """A client with the settings of RAFTCACHE_ENDPOINTS, _TIMEOUT, _TRANSPORT, _CA, _CERT and _KEY. Raises: `ConfigError`."""
+        """A client with the settings of RAFTCACHE_ENDPOINTS, _TIMEOUT, _TRANSPORT, _NAMESPACE, _CA, _CERT and _KEY. Raises: `ConfigError`."""
         return cls(**from_environment(os.environ if environ is None else environ))
 
     def __repr__(self) -> str:

@@ -78,8 +78,9 @@ class Settled(NamedTuple, Generic[F]):
 class PipelineState(Generic[F]):
     """One pipeline. Not safe with threads: its user sees to that."""
 
-    def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock) -> None:
+    def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock, namespace: str = "") -> None:
         self.endpoint = endpoint
+        self._namespace = namespace
         self._timeout = timeout
         self.patience = timeout + GRACE_SECONDS
         """Seconds from a request to the latest moment of its answer."""
@@ -114,7 +115,9 @@ class PipelineState(Generic[F]):
         queue = self._queue
         if not queue or self.broken is not None:
             return None
-        request = kv_pb2.PipelineRequest(request_id=self._next_id, timeout_ms=max(1, int(self._timeout * 1000)))
+        request = kv_pb2.PipelineRequest(
+            request_id=self._next_id, timeout_ms=max(1, int(self._timeout * 1000)), namespace=self._namespace
+        )
         items: list[_Enqueued[F]] = []
         size = 0
         while queue and len(items) < REQUEST_OPERATIONS_MAX:

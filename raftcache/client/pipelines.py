@@ -58,7 +58,8 @@ class Pipeline(PipelineMethods):
     def __enter__(self) -> Self:
         # A stream to a node that is not there would fail at the first operation. This one answered just now.
         endpoint = self._driver.run(ping(self._driver.core, timeout=self._timeout)).address
-        state = PipelineState[Future[Any]](endpoint, self._timeout, self._window, self._driver.core.clock)
+        core = self._driver.core
+        state = PipelineState[Future[Any]](endpoint, self._timeout, self._window, core.clock, core.options.namespace)
         carrier = self._carrier = _Carrier(state, self._changed, self._settled.put)
         self._running = self._driver.transport.begin(self._carry)
         self._settler = Thread(target=self._settle, args=(carrier,), name="raftcache-pipeline", daemon=True)
@@ -139,9 +140,11 @@ class AsyncPipeline(AsyncPipelineMethods):
     async def __aenter__(self) -> Self:
         # As in `Pipeline`.
         endpoint = (await self._driver.run(ping(self._driver.core, timeout=self._timeout))).address
-        cluster = self._driver.core.routes.cluster
-        self._stream = stream = await self._driver.transport.open_stream(endpoint, PIPELINE, cluster)
-        state = PipelineState[asyncio.Future[Any]](endpoint, self._timeout, self._window, self._driver.core.clock)
+        core = self._driver.core
+        self._stream = stream = await self._driver.transport.open_stream(endpoint, PIPELINE, core.routes.cluster)
+        state = PipelineState[asyncio.Future[Any]](
+            endpoint, self._timeout, self._window, core.clock, core.options.namespace
+        )
         carrier = self._carrier = _Carrier(state, nullcontext(), self._on_settled)
         await self._tasks.__aenter__()
         self._tasks.create_task(carrier.write(stream), name="raftcache-pipeline-writer")

@@ -82,6 +82,7 @@ class _Inbox:
     """The events that have come, and how far the user has taken them."""
 
     def __init__(self, core: Core, create: watch_pb2.WatchCreate, timeout: float) -> None:
+        create.namespace = core.options.namespace
         self._stream = ResumingStream(core, create, timeout)
         self._timeout = timeout
         self._events: list[Event] = []

@@ -15,6 +15,7 @@ from raftcache.edge.handlers import AwaitedMethod, Call, Refusal
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.errors import refusal_of
 from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.namespace_service import NamespaceService
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.api import Administration, ClusterInfo, ShardInfo
 
@@ -62,7 +63,7 @@ class AdminService:
 
     def methods(self) -> dict[str, AwaitedMethod]:
         """All methods by their full names."""
-        gateway = self._gateway
+        gateway, namespaces = self._gateway, NamespaceService(self._administration)
         return {
             f"/{SERVICE}/GetCluster": _Method(gateway, admin_pb2.GetClusterRequest.FromString, self._get_cluster),
             f"/{SERVICE}/Init": _Method(gateway, admin_pb2.InitRequest.FromString, self._init),
@@ -81,6 +82,16 @@ class AdminService:
                 gateway, admin_pb2.ChangeSettingRequest.FromString, self._change_setting
             ),
             f"/{SERVICE}/LocateKey": _Method(gateway, admin_pb2.LocateKeyRequest.FromString, self._locate_key),
+            f"/{SERVICE}/CreateNamespace": _Method(
+                gateway, admin_pb2.CreateNamespaceRequest.FromString, namespaces.create
+            ),
+            f"/{SERVICE}/ChangeNamespace": _Method(
+                gateway, admin_pb2.ChangeNamespaceRequest.FromString, namespaces.change
+            ),
+            f"/{SERVICE}/DropNamespace": _Method(gateway, admin_pb2.DropNamespaceRequest.FromString, namespaces.drop),
+            f"/{SERVICE}/ListNamespaces": _Method(
+                gateway, admin_pb2.ListNamespacesRequest.FromString, namespaces.describe
+            ),
         }
 
     async def _get_cluster(self, _: admin_pb2.GetClusterRequest) -> admin_pb2.GetClusterResponse:

@@ -7,7 +7,7 @@ Rules of this file:
 - a batch is complete when every operation has its result. Only then is its owner told.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from raftcache.edge.handlers import Peer
 from raftcache.errors import RaftCacheError
@@ -70,14 +70,16 @@ class BatchRunner:
         self.unfinished_bytes = 0
         """Bytes of values in incomplete answers."""
 
-    def add(self, batch: Batch, operations: Sequence[kv_pb2.Operation], deadline_ns: int) -> None:
+    def add(self, batch: Batch, sent: kv_pb2.BatchRequest | kv_pb2.PipelineRequest, deadline_ns: int) -> None:
         """Checks and queues a batch; `flush` hands it over. Every operation gets a result or a request."""
         gateway, peer, admit, results = self._gateway, self._peer, self._order.admit, batch.response.results
-        for item in operations:
+        namespace = sent.namespace
+        for item in sent.operations:
             result = results.add()
             try:
                 translation, message = translation_of(item)
-                request = gateway.request(peer, translation.method, decode(translation, message), deadline_ns)
+                decoded = decode(translation, message, gateway.routes, namespace)
+                request = gateway.request(peer, translation.method, decoded, deadline_ns)
             except RaftCacheError as error:
                 fill_detail(result.error, error)
                 continue

@@ -20,13 +20,22 @@ from raftcache.gateway.batches import Batch, BatchRunner
 from raftcache.gateway.errors import refusal_of
 from raftcache.gateway.gateway import Gateway, parse
 from raftcache.gateway.pipeline import Pipeline
-from raftcache.gateway.plain_requests import plain_key, plain_put
+from raftcache.gateway.plain_requests import plain_key, plain_put, split_namespace
 from raftcache.gateway.puts import Part, put_batch
 from raftcache.gateway.ranges import RoundsCall, delete_range, random_key
 from raftcache.gateway.replies import REPLY_BYTES_DEFAULT, fitted, reply_bytes_max
 from raftcache.gateway.routes import RoutingTable
 from raftcache.gateway.scan import ScanCall, client_shard
-from raftcache.gateway.translation import SERVICE, TRANSLATIONS, Decoded, Translation, decode, encode_reply, failure_of
+from raftcache.gateway.translation import (
+    SERVICE,
+    TRANSLATIONS,
+    Decoded,
+    Translation,
+    decode,
+    encode_reply,
+    failure_of,
+    move,
+)
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.kv.operations import CloseSession, Get, LeaseOperation, OpenSession, Operation, Put, Transaction
 from raftcache.kv.slots import SHARD_WIDE, slot_of
@@ -143,11 +152,20 @@ class _Attachment:
 
     def _single(self, call: Call, single: Translation, deadline_ns: int) -> None:
         gateway = self._gateway
-        decoded = _plain(single, call.message) or decode(single, parse(single.request.FromString, call.message))
+        decoded = _plain(single, call.message) or self._decoded(single, call.message)
         request = gateway.request(call.peer, single.method, decoded, deadline_ns)
         token: _Token = (call, request.operation)
         request.token = token
         self._requests.append(request)
+
+    def _decoded(self, single: Translation, message: bytes) -> Decoded:
+        routes = self._gateway.routes
+        rest, name = split_namespace(message)
+        decoded = _plain(single, rest) if name else None
+        if decoded is None:
+            return decode(single, parse(single.request.FromString, message), routes)
+        move(decoded[0], routes.namespace(name))
+        return decoded
 
     def _scan(self, call: Call, deadline_ns: int) -> None:
         ScanCall(self._gateway, call, self._answer).begin(deadline_ns)
@@ -172,7 +190,7 @@ class _Attachment:
             self._answer(call, batch.encoded())
 
         runner = BatchRunner(gateway, call.peer, on_complete)
-        runner.add(batch, request.operations, deadline_ns)
+        runner.add(batch, request, deadline_ns)
         if batch.remaining:
             runner.flush()
         else:
@@ -246,7 +264,9 @@ def _plain(single: Translation, message: bytes) -> Decoded | None:
 
 def _encoded(table: RoutingTable) -> bytes:
     addresses: dict[NodeId, str] = {node.node: node.client_address for node in table.nodes}
-    response = shard_map_pb2.ShardMapResponse(epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node)
+    response = shard_map_pb2.ShardMapResponse(
+        epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node, has_namespaces=table.has_namespaces
+    )
     for shard in table.shards:
         route = response.shards.add(
             shard=shard.shard,

@@ -130,7 +130,7 @@ class Pipeline:
         except RaftCacheError as error:
             fill_detail(response.error, error)
         else:
-            self._runner.add(batch, request.operations, deadline_ns)
+            self._runner.add(batch, request, deadline_ns)
         if not batch.remaining:
             done.append(batch)
 

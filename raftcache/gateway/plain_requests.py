@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from raftcache.kv.lifetime import TTL_MS_MAX
 from raftcache.kv.operations import SessionStamp
+from raftcache.node.namespace_list import NAME_BYTES_MAX
 
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
@@ -17,6 +18,7 @@ _TTL: Final = 0x50
 _STAMP: Final = 0x6A
 _OPERATION: Final = 0x0A
 _PUT: Final = 0x12
+_NAMESPACE: Final = b"\x9a\x02"
 
 
 class Puts(NamedTuple):
@@ -36,6 +38,18 @@ class Puts(NamedTuple):
         if not self.sessions:
             return None
         return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position])
+
+
+def split_namespace(data: bytes) -> tuple[bytes, str]:
+    """A request without the `namespace` that it seems to end in, and the name.
+
+    A value may end in such bytes too. Then the rest is cut short, and none of the functions below accepts it.
+    """
+    at = data.rfind(_NAMESPACE, -(NAME_BYTES_MAX + 3))
+    name = b"" if at < 0 else data[at + 3 :]
+    if name and data[at + 2] == len(name) and name.isascii():
+        return data[:at], name.decode()
+    return data, ""
 
 
 def plain_key(data: bytes) -> bytes | None:

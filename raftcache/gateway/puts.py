@@ -17,15 +17,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftcache.edge.handlers import Call
-from raftcache.errors import InvalidRequest, NotLeader, OutcomeUnknown, RaftCacheError, SessionWindow, WrongShard
+from raftcache.errors import (
+    InvalidRequest,
+    NamespaceNotFound,
+    NotLeader,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftCacheError,
+    SessionWindow,
+    Unavailable,
+    WrongShard,
+    error_of,
+)
 from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.plain_replies import put_results
-from raftcache.gateway.plain_requests import Puts, plain_puts
+from raftcache.gateway.plain_requests import Puts, plain_puts, split_namespace
 from raftcache.gateway.translation import PUT, failure_of
 from raftcache.ids import ShardId
 from raftcache.kv.limits import all_fit
-from raftcache.kv.operations import Put, PutMany, PutManyResult, WriteResult
+from raftcache.kv.operations import Failure, Put, PutMany, PutManyResult, WriteResult
 from raftcache.kv.slots import SHARD_WIDE, slot_of
 from raftcache.node.api import Reply, Request
 from raftcache.node.results import ONE_BY_ONE
@@ -34,7 +45,8 @@ from raftcache.v1 import kv_pb2
 
 def put_batch(gateway: Gateway, call: Call, deadline_ns: int) -> PutBatch | None:
     """The call as a batch of plain puts, if it is one."""
-    puts = plain_puts(call.message)
+    message, name = split_namespace(call.message)
+    puts = plain_puts(message)
     if puts is None:
         return None
     keys, values = puts.keys, puts.values
@@ -45,7 +57,8 @@ def put_batch(gateway: Gateway, call: Call, deadline_ns: int) -> PutBatch | None
     if min(shards) < 0:
         return None
     try:
-        gateway.authorize(call.peer, PUT.method, PutMany(keys, values))
+        namespace = gateway.routes.namespace(name)
+        gateway.authorize(call.peer, PUT.method, PutMany(keys, values, namespace=namespace))
     except RaftCacheError:
         return None
     by_shard: dict[ShardId, Sequence[int]] = {}
@@ -58,7 +71,7 @@ def put_batch(gateway: Gateway, call: Call, deadline_ns: int) -> PutBatch | None
         by_shard.update(places)
     if puts.sessions and (len(keys) == 1 or not all(_is_run(gateway, puts, *each) for each in by_shard.items())):
         return None
-    return PutBatch(gateway, call, puts, by_shard, deadline_ns)
+    return PutBatch(gateway, call, puts, by_shard, deadline_ns, namespace=namespace)
 
 
 def _is_run(gateway: Gateway, puts: Puts, shard: ShardId, positions: Sequence[int]) -> bool:
@@ -81,9 +94,17 @@ class PutBatch:
     """One such batch in flight. Whoever submits its requests hands their replies to `take`."""
 
     def __init__(
-        self, gateway: Gateway, call: Call, puts: Puts, by_shard: dict[ShardId, Sequence[int]], deadline_ns: int
+        self,
+        gateway: Gateway,
+        call: Call,
+        puts: Puts,
+        by_shard: dict[ShardId, Sequence[int]],
+        deadline_ns: int,
+        *,
+        namespace: int,
     ) -> None:
         self.call = call
+        self._namespace = namespace
         self._gateway = gateway
         self._puts = puts
         self._by_shard = by_shard
@@ -100,11 +121,15 @@ class PutBatch:
         keys, values, ttl_ms = self._puts.keys, self._puts.values, self._puts.ttl_ms
         if len(self._by_shard) == 1:
             return [
-                self._request(shard, positions, PutMany(keys, values, ttl_ms))
+                self._request(shard, positions, PutMany(keys, values, ttl_ms, self._namespace))
                 for shard, positions in self._by_shard.items()
             ]
         return [
-            self._request(shard, places, PutMany([keys[at] for at in places], [values[at] for at in places], ttl_ms))
+            self._request(
+                shard,
+                places,
+                PutMany([keys[at] for at in places], [values[at] for at in places], ttl_ms, self._namespace),
+            )
             for shard, places in self._by_shard.items()
         ]
 
@@ -133,13 +158,11 @@ class PutBatch:
         if failure is not None and not self._proposed.isdisjoint(positions):
             failure = _of_second_attempt(failure)
         if failure is not None:
-            message = kv_pb2.BatchResponse()
-            fill_detail(message.results.add().error, failure, reply.shard)
-            found: list[bytes] = [message.SerializeToString()] * len(positions)
+            found = [_error_result(failure, reply.shard)] * len(positions)
         else:
             assert isinstance(result, (PutManyResult, WriteResult)), f"puts were answered by {result}"
             if isinstance(result, PutManyResult) and result.refused:
-                again = [self._single(positions[place]) for place in result.refused]
+                again = self._take_refused([positions[place] for place in result.refused], result.failure, reply.shard)
                 refused = set(result.refused)
                 positions = [position for place, position in enumerate(positions) if place not in refused]
             revisions = range(result.revision - len(positions) + 1, result.revision + 1)
@@ -152,12 +175,22 @@ class PutBatch:
                 self._results[position] = one
         return again
 
+    def _take_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
+        """Notes a final refusal; without one, returns a request for each put."""
+        if failure is None or failure.reason == Unavailable.reason:
+            return [self._single(position) for position in positions]
+        refusal = _error_result(error_of(failure.reason, failure.message), shard)
+        for position in positions:
+            self._results[position] = refusal
+        self._remaining -= len(positions)
+        return []
+
     def _single(self, position: int) -> Request:
         puts = self._puts
         key = puts.keys[position]
         return Request(
             Part(self, (position,)),
-            Put(key, puts.values[position], ttl_ms=puts.ttl_ms),
+            Put(key, puts.values[position], ttl_ms=puts.ttl_ms, namespace=self._namespace),
             slot_of(key),
             self._deadline_ns,
             stamp=puts.stamp(position),
@@ -176,6 +209,13 @@ class Part:
         self.positions = positions
 
 
+def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
+    message = kv_pb2.BatchResponse()
+    fill_detail(message.results.add().error, failure, shard)
+    data: bytes = message.SerializeToString()
+    return data
+
+
 def _is_for_each(failure: RaftCacheError) -> bool:
     """Whether the puts of a session must be sent again one by one to learn their results."""
     return isinstance(failure, (NotLeader, WrongShard)) or failure.metadata == ONE_BY_ONE
@@ -183,6 +223,6 @@ def _is_for_each(failure: RaftCacheError) -> bool:
 
 def _of_second_attempt(failure: RaftCacheError) -> RaftCacheError:
     """The error of a put whose first attempt is in the log: its outcome is unknown, unless the first attempt was refused alike."""
-    if not failure.definite or isinstance(failure, (InvalidRequest, SessionWindow)):
+    if not failure.definite or isinstance(failure, (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound)):
         return failure
     return OutcomeUnknown(f"the put may have been applied; its result could not be had: {failure.message}")

@@ -50,7 +50,9 @@ def delete_range(gateway: Gateway, call: Call) -> Rounds:
         )
     keys_max = min(request.limit or STEP_KEYS_MAX, STEP_KEYS_MAX, limits.scan_entries_max)
     bytes_max = min(STEP_BYTES_MAX, limits.scan_bytes_max)
-    scan = Scan(request.lo, request.hi or None, keys_max, bytes_max, namespace=request.namespace)
+    scan = Scan(
+        request.lo, request.hi or None, keys_max, bytes_max, namespace=gateway.routes.namespace(request.namespace)
+    )
     scan.check(limits)
     gateway.authorizer.authorize(call.peer, call.method, [Access(scan.lo, scan.hi, reads=False, writes=True)])
 
@@ -76,7 +78,7 @@ def random_key(gateway: Gateway, call: Call) -> Rounds:
     """Each shard picks a key; one shard is drawn, weighted by its number of keys. Raises: as `delete_range`."""
     request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
     random = Random(gateway.clock.monotonic_ns())
-    pick = PickKey(random.getrandbits(64), request.namespace)
+    pick = PickKey(random.getrandbits(64), gateway.routes.namespace(request.namespace))
     pick.check(gateway.kv_limits)
     gateway.authorize(call.peer, call.method, pick)
     replies = yield dict.fromkeys(all_shards(gateway), pick)

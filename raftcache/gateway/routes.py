@@ -8,7 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from raftcache.errors import Unavailable
+from raftcache.feature_level import CACHE
 from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
+from raftcache.kv.layout import DEFAULT_NAMESPACE
 from raftcache.node.directory import Directory
 
 
@@ -57,6 +60,7 @@ class RoutingTable:
     """In the order of their ids, without the catalog."""
     nodes: tuple[NodeRoute, ...] = ()
     """In the order of their ids."""
+    has_namespaces: bool = False
 
 
 class Routes(Protocol):
@@ -80,6 +84,10 @@ class Routes(Protocol):
 
     def hint(self, shard: ShardId) -> Hint | None:
         """For the header of each reply: None where this node leads `shard`, or no leader is known. Cheap."""
+        ...
+
+    def namespace(self, name: str) -> int:
+        """The number of the namespace that a request names; empty: the default one. Cheap. Raises: `NamespaceNotFound`."""
         ...
 
 
@@ -129,7 +137,14 @@ class DirectoryRoutes:
         nodes = tuple(
             NodeRoute(node.node, node.name, node.client_address) for _, node in sorted(directory.nodes.items())
         )
-        return RoutingTable(directory.epoch, in_realm(directory.cluster, self._realm), self._this_node, shards, nodes)
+        return RoutingTable(
+            directory.epoch,
+            in_realm(directory.cluster, self._realm),
+            self._this_node,
+            shards,
+            nodes,
+            directory.feature_level >= CACHE,
+        )
 
     def owns_slots(self, shard: ShardId) -> bool:
         """By the directory, as this node has it."""
@@ -148,3 +163,12 @@ class DirectoryRoutes:
         directory = self._directory()
         node = directory.nodes.get(leader)
         return None if node is None else Hint(node.client_address, directory.epoch)
+
+    def namespace(self, name: str) -> int:
+        """By the directory, as this node has it. Raises: `NamespaceNotFound`; `Unavailable` without a directory."""
+        if not name:
+            return DEFAULT_NAMESPACE
+        directory = self._directory()
+        if not directory.epoch:
+            raise Unavailable("this node knows no namespaces: the cluster is not initialised, or it has not joined yet")
+        return directory.namespaces.named(name).number

@@ -82,11 +82,10 @@ class ScanCall:
         hi = request.hi or None
         gateway.authorize(call.peer, call.method, Scan(request.lo, hi))
         consistency = consistency_of(request.consistency)
+        namespace = gateway.routes.namespace(request.namespace)
         requests = []
         for shard, lo in places.items():
-            scan = Scan(
-                lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=request.namespace
-            )
+            scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)
             scan.check(limits)
             requests.append(Request(shard, scan, SHARD_WIDE, deadline_ns, shard=shard, consistency=consistency))
         self._asked = len(requests)

@@ -15,10 +15,11 @@ from raftcache.errors import InvalidRequest, RaftCacheError, error_of
 from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.leases import LEASE_ROWS
 from raftcache.gateway.plain_replies import plain_reply
-from raftcache.gateway.routes import Hints
+from raftcache.gateway.routes import Hints, Routes
 from raftcache.kv.lifetime import bad_ttl
 from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.kv.operations import (
+    DEFAULT_NAMESPACE,
     Append,
     CloseSession,
     CompareAndSwap,
@@ -97,6 +98,7 @@ class Translation:
         self.response = getattr(messages, f"{name}Response")
         self.field = _FIELDS.get(f"{name}Request", "")
         """Its name in `Operation` and `OperationResult`; empty: it cannot stand in a batch."""
+        self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
         self.decode = decode
         """From the request to the operation. Raises: `InvalidRequest`."""
         self.fill = fill
@@ -107,7 +109,7 @@ class Translation:
 
 
 def _get(message: kv_pb2.GetRequest) -> Get:
-    return Get(message.key, message.namespace, message.max_age_ms)
+    return Get(message.key, max_age_ms=message.max_age_ms)
 
 
 def _ttl(message: Any) -> tuple[int, TtlKind]:
@@ -130,22 +132,19 @@ def _put(message: kv_pb2.PutRequest) -> Put:
         message.return_previous,
         ttl_ms,
         message.lease,
-        message.namespace,
-        ttl_kind,
+        ttl_kind=ttl_kind,
     )
 
 
 def _delete(message: kv_pb2.DeleteRequest) -> Delete:
     key = message.key
-    return Delete(
-        key, _guard(message, key) + _conditions(message.conditions, key), message.return_previous, message.namespace
-    )
+    return Delete(key, _guard(message, key) + _conditions(message.conditions, key), message.return_previous)
 
 
 def _compare_and_swap(message: kv_pb2.CompareAndSwapRequest) -> CompareAndSwap:
     expected = message.expected if message.HasField("expected") else None
     ttl_ms, ttl_kind = _ttl(message)
-    return CompareAndSwap(message.key, expected, message.value, ttl_ms, message.lease, message.namespace, ttl_kind)
+    return CompareAndSwap(message.key, expected, message.value, ttl_ms, message.lease, ttl_kind=ttl_kind)
 
 
 def _increment(message: kv_pb2.IncrementRequest) -> Increment:
@@ -153,17 +152,17 @@ def _increment(message: kv_pb2.IncrementRequest) -> Increment:
     minimum = message.minimum if message.HasField("minimum") else INTEGER_MIN
     maximum = message.maximum if message.HasField("maximum") else INTEGER_MAX
     ttl_ms, ttl_kind = _ttl(message)
-    return Increment(message.key, delta, message.initial, message.namespace, ttl_ms, ttl_kind, minimum, maximum)
+    return Increment(message.key, delta, message.initial, DEFAULT_NAMESPACE, ttl_ms, ttl_kind, minimum, maximum)
 
 
 def _append(message: kv_pb2.AppendRequest) -> Append:
     ttl_ms, ttl_kind = _ttl(message)
-    return Append(message.key, message.value, ttl_ms, ttl_kind, message.namespace)
+    return Append(message.key, message.value, ttl_ms, ttl_kind)
 
 
 def _touch(message: kv_pb2.TouchRequest) -> Touch:
     ttl_ms, ttl_kind = _ttl(message)
-    return Touch(message.key, ttl_ms, ttl_kind, message.return_previous, message.namespace)
+    return Touch(message.key, ttl_ms, ttl_kind, message.return_previous)
 
 
 def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
@@ -171,7 +170,6 @@ def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
         _conditions(message.conditions, b""),
         tuple([_inner(item, "then") for item in message.then]),
         tuple([_inner(item, "otherwise") for item in message.otherwise]),
-        message.namespace,
     )
     if message.HasField("guard") and (accesses := transaction.accesses()):
         transaction.conditions = _guard(message, accesses[0].lo) + transaction.conditions
@@ -190,6 +188,11 @@ def _inner(message: kv_pb2.Operation, branch: str) -> KeyOperation:
     field = f"{branch}.{translation.field}"
     if not isinstance(operation, KeyOperation):
         raise InvalidRequest(f"a {translation.field} stands inside a transaction", metadata={"field": field})
+    if item.namespace:
+        raise InvalidRequest(
+            "an operation inside a transaction has a namespace: name it in the transaction",
+            metadata={"field": f"{field}.namespace"},
+        )
     if operation.writes():
         if item.HasField("stamp"):
             raise InvalidRequest(
@@ -328,7 +331,7 @@ TRANSLATIONS: Final[tuple[Translation, ...]] = (
     Translation(Increment, _increment, _fill_increment),
     Translation(Append, _append, _fill_append),
     Translation(Touch, _touch, _fill_touch),
-    Translation(TimeToLive, lambda message: TimeToLive(message.key, message.namespace), _fill_get),
+    Translation(TimeToLive, lambda message: TimeToLive(message.key), _fill_get),
     Translation(Transaction, _transaction, _fill_transaction),
     *[Translation(*row) for row in LEASE_ROWS],
     Translation(OpenSession, lambda _: OpenSession(), _fill_open_session),
@@ -353,9 +356,14 @@ def translation_of(message: kv_pb2.Operation) -> tuple[Translation, Any]:
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
 
 
-def decode(translation: Translation, message: Any) -> Decoded:
-    """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. Raises: `InvalidRequest`."""
+def decode(translation: Translation, message: Any, routes: Routes, namespace: str = "") -> Decoded:
+    """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. `namespace` is that of its batch.
+
+    Raises: `InvalidRequest`, `NamespaceNotFound`.
+    """
     operation = translation.decode(message)
+    if translation.has_namespace and (name := message.namespace or namespace):
+        move(operation, routes.namespace(name))
     if type(operation) is Get and operation.max_age_ms:
         if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
             raise InvalidRequest(
@@ -370,6 +378,14 @@ def decode(translation: Translation, message: Any) -> Decoded:
     stamp = SessionStamp(sent.session, sent.sequence, sent.first_unacked)
     stamp.check()
     return operation, stamp, Consistency.LINEARIZABLE
+
+
+def move(operation: Any, namespace: int) -> None:
+    """Puts an operation that was just decoded into a namespace."""
+    operation.namespace = namespace
+    if type(operation) is Transaction:
+        for inner in operation.then + operation.otherwise:
+            move(inner, namespace)
 
 
 def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: Hints) -> None:

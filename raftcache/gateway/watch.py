@@ -143,7 +143,7 @@ class WatchStream:
         gateway, sink = self._gateway, _Responses(self, watch_id, create.previous)
         try:
             gateway.check_cluster(self._peer.cluster)
-            selection = _selection_of(create)
+            selection = _selection_of(create, gateway.routes.namespace(create.namespace))
             # A watcher reads what a scan of its range would.
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
             scan.check(gateway.kv_limits)
@@ -196,7 +196,7 @@ class _Responses:
         self._stream.forget(self._id)
 
 
-def _selection_of(create: watch_pb2.WatchCreate) -> Selection:
+def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> Selection:
     """Raises: `InvalidRequest`."""
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
@@ -211,7 +211,7 @@ def _selection_of(create: watch_pb2.WatchCreate) -> Selection:
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])
     if len(kinds) != len(set(create.kinds)):
         raise InvalidRequest("the kinds of events are put, delete, expired and evicted", metadata={"field": "kinds"})
-    return Selection(lo, hi or None, kinds=kinds, previous=create.previous)
+    return Selection(lo, hi or None, namespace=namespace, kinds=kinds, previous=create.previous)
 
 
 def _fragments_of(events: Events, previous: bool) -> list[bytes]:

@@ -150,20 +150,15 @@ class KeyTable:
             old = self._verified(prefix + key)
             if old is None:
                 self.fingerprints.check_absent(prefix + key)
-            else:
-                added_bytes -= record_footprint(len(key), old)
-                added_keys -= 1
-            if value is not None:
-                size = footprint(len(key), len(value))
-                if size > self.namespaces.shares[namespace].namespace.bytes_max and (
-                    old is None or size > record_footprint(len(key), old)
-                ):
-                    return self.namespaces.refuse(namespace, added_bytes=size, added_keys=0)
-                added_bytes += size
-                added_keys += 1
+            before = 0 if old is None else record_footprint(len(key), old)
+            after = 0 if value is None else footprint(len(key), len(value))
+            if after > max(before, self.namespaces.shares[namespace].namespace.bytes_max):
+                return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
+            added_bytes += after - before
+            added_keys += int(old is None) - int(value is None)
         if self.namespaces.has_room(namespace, added_bytes=added_bytes, added_keys=added_keys):
             return None
-        return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys)
+        return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
     def takes_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
         """Whether the namespace exists and has room for these puts even if every key is new. Reads no record."""

@@ -41,7 +41,15 @@ from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.expiry_index import ExpiryIndex
 from raftcache.kv.key_table import KeyTable
-from raftcache.kv.layout import FIRST_NAMED, TABLE_DATA, decode_record, hash_of, table_end
+from raftcache.kv.layout import (
+    DATA_PREFIX_BYTES,
+    FIRST_NAMED,
+    TABLE_DATA,
+    data_prefix,
+    decode_record,
+    hash_of,
+    table_end,
+)
 from raftcache.kv.lifetime import TTL_MS_MAX
 from raftcache.kv.limits import (
     CEILINGS,
@@ -221,7 +229,7 @@ class Machine:
 
     @property
     def namespaces(self) -> Namespaces:
-        """Their settings, what they hold, and their statistics. To be read only."""
+        """Their settings, what they hold, and their statistics."""
         return self._keys.namespaces
 
     @property
@@ -521,6 +529,11 @@ class Machine:
         ):
             return self._refusal(operation)
         return self.namespaces.absence(operation.namespace) or scan(self._keys, operation, self._limits)
+
+    def first_keys(self, namespace: int, most: int) -> list[bytes]:
+        """For a leader: stored keys of a namespace, expired or not. Raises: `Corruption`."""
+        found = self._records.keys(data_prefix(namespace), data_prefix(namespace + 1), most)
+        return [record_key[DATA_PREFIX_BYTES:] for record_key in found]
 
     # --- Entries ---
 

@@ -53,6 +53,9 @@ class Namespace:
     default_ttl_ms: int = 0
     """Of a key whose write names no TTL; 0: none."""
 
+    def is_limited(self) -> bool:
+        return min(self.bytes_max, self.keys_max) < UNLIMITED
+
 
 @dataclass(slots=True, frozen=True)
 class Share:
@@ -68,9 +71,9 @@ class Allotment:
     """All namespaces of one shard."""
 
     stamp: tuple[int, int]
-    """The term of the catalog's leader that made it, and a count. It replaces one with a lower stamp only."""
+    """The term of the catalog's leader that made it, and how many allotments the shard has had with it."""
     epoch: int
-    """Of the directory that it was made from."""
+    """Of the list of namespaces that it was made from."""
     next_number: int
     shares: tuple[Share, ...]
     """The first one is the default namespace's."""
@@ -117,7 +120,8 @@ class Activity:
     misses: int = 0
     wanted_bytes: int = 0
     wanted_keys: int = 0
-    """The share that the last refused write would have needed; 0 once the shard has got it."""
+    refused_ms: int = 0
+    """What the last refused write would have added, and its shard time."""
 
 
 class Namespaces:
@@ -144,10 +148,15 @@ class Namespaces:
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
         policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
         self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
-        for number, share in self.shares.items():
-            activity = self.activity[number]
-            if activity.wanted_bytes <= share.bytes_max and activity.wanted_keys <= share.keys_max:
-                activity.wanted_bytes = activity.wanted_keys = 0
+
+    def count_get(self, number: int, *, hit: bool) -> None:
+        """A get was answered."""
+        activity = self.activity.get(number)
+        if activity is not None:
+            if hit:
+                activity.hits += 1
+            else:
+                activity.misses += 1
 
     # --- What they hold -----------------------------------------------------------------------------------------------
 
@@ -196,7 +205,7 @@ class Namespaces:
         excess_bytes, excess_keys = self.excess(number)
         return added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys)
 
-    def refuse(self, number: int, *, added_bytes: int, added_keys: int) -> Failure:
+    def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
         """The answer to a write without room. Notes what it wanted, so that the shard may borrow it."""
         share, used, activity = self.shares[number], self.usage(number), self.activity[number]
         name = share.namespace.name
@@ -206,9 +215,10 @@ class Namespaces:
                 f"the write counts for {added_bytes} bytes, and namespace {name} is limited to {share.namespace.bytes_max} "
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
-        activity.wanted_bytes, activity.wanted_keys = used.record_bytes + added_bytes, used.keys + added_keys
+        activity.wanted_bytes, activity.wanted_keys = max(0, added_bytes), max(0, added_keys)
+        activity.refused_ms = now_ms
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
-        if added_keys > 0 and activity.wanted_keys > share.keys_max:
+        if added_keys > 0 and used.keys + added_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
         if number in self.evicting:
             return Failure(

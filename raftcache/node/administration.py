@@ -40,6 +40,7 @@ from raftcache.node.kinds import (
     KIND_TRANSFER,
 )
 from raftcache.node.membership import Tolerance, tolerance_of, with_replica_change
+from raftcache.node.namespace_administration import NamespaceAdministrator
 from raftcache.node.new_cluster import INIT_TIMEOUT_NS, NewCluster
 from raftcache.node.questions import POLL_SECONDS, Questions, outcome_of
 from raftcache.node.settings import MS
@@ -57,6 +58,7 @@ class Administrator:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._questions = Questions(host)
+        self.namespaces = NamespaceAdministrator(host)
 
     async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
         """See `NewCluster.init`."""

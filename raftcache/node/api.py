@@ -14,7 +14,9 @@ from typing import Any, Protocol
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
+from raftcache.kv.namespaces import Namespace
 from raftcache.kv.operations import Operation, Result, SessionStamp
+from raftcache.node.namespace_list import NamespaceChange
 from raftcache.telemetry.tracing import Span
 
 
@@ -201,6 +203,39 @@ class ClusterInfo:
     """The settings of the whole cluster, as operators write them."""
 
 
+@dataclass(slots=True)
+class ShareInfo:
+    """What one shard holds of a namespace, and may hold."""
+
+    shard: ShardId
+    used_bytes: int
+    keys: int
+    bytes_max: int
+    keys_max: int
+
+
+@dataclass(slots=True)
+class NamespaceInfo:
+    """One namespace, summed over the shards that reported."""
+
+    namespace: Namespace
+    shares: list[ShareInfo]
+    silent_shards: list[ShardId]
+    hits: int = 0
+    misses: int = 0
+    evictions: int = 0
+    expirations: int = 0
+
+
+class NamespaceAdministration(Protocol):
+    """The part of `Administration` that concerns namespaces. A change returns what it did, in words."""
+
+    async def create(self, name: str, settings: NamespaceChange) -> str: ...
+    async def change(self, name: str, change: NamespaceChange) -> str: ...
+    async def drop(self, name: str) -> str: ...
+    async def describe(self, name: str) -> list[NamespaceInfo]: ...
+
+
 class Administration(Protocol):
     """What the admin service of every node can be asked. Any node answers; it asks the others itself.
 
@@ -209,6 +244,8 @@ class Administration(Protocol):
     With `dry_run` a change is checked and described, not made.
     """
 
+    @property
+    def namespaces(self) -> NamespaceAdministration: ...
     async def init(self, peer_addresses: list[str], shards: int) -> ClusterId: ...
     async def cluster(self) -> ClusterInfo: ...
     async def node_join(self, peer_address: str) -> NodeId: ...

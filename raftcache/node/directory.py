@@ -22,6 +22,7 @@ from raftcache.feature_level import BASE, CLUSTER_SETTINGS, GENERAL_CHANGES, NEW
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.cluster_changes import Change, decode_change, encode_change
+from raftcache.node.namespace_list import NamespaceList, decode_namespaces, first_namespaces
 
 DIRECTORY_KEY = b"directory"
 VOTERS_MAX = 7
@@ -101,6 +102,7 @@ class Directory:
     feature_level: int = BASE
     """What all nodes of the cluster understand (`feature_level`). It is the document's format, so that an older release refuses
     to read it, and cannot write it back without what it does not know."""
+    namespaces: NamespaceList = field(default_factory=first_namespaces)
 
     def with_shard(self, shard: DirectoryShard) -> "Directory":
         """The same directory with this shard, in place of the one of its number."""
@@ -133,6 +135,8 @@ class Directory:
             document["next_change"] = self.next_change
         if level >= CLUSTER_SETTINGS:
             document["settings"] = asdict(self.settings)
+        if self.namespaces.epoch:
+            document["namespaces"] = self.namespaces.encode()
         return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
     @staticmethod
@@ -156,6 +160,7 @@ class Directory:
             session_limits=document["session_limits"],
             settings=ClusterSettings(**document.get("settings", {})),
             feature_level=level,
+            namespaces=decode_namespaces(document.get("namespaces")),
         )
 
 

@@ -21,11 +21,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.node.agenda import Agenda
-from raftcache.node.answers import OnRequest, at_once
+from raftcache.node.allotting import Allotting
+from raftcache.node.answers import OnRequest, as_document, at_once
 from raftcache.node.api import ReplySink, Request
 from raftcache.node.checkpointing import Checkpointing
 from raftcache.node.comparison import Comparison
@@ -40,6 +42,7 @@ from raftcache.node.kinds import (
     KIND_FORWARD,
     KIND_HISTORY,
     KIND_LEADER,
+    KIND_NAMESPACES,
     KIND_RANKING,
     KIND_READS,
     KIND_TIME,
@@ -49,9 +52,11 @@ from raftcache.node.kinds import (
 from raftcache.node.last_room import Taken
 from raftcache.node.leaderships import Leaderships
 from raftcache.node.lifecycle import Lifecycle
+from raftcache.node.namespace_reports import write_reports
 from raftcache.node.node_log import NodeLog
 from raftcache.node.own_proposals import OwnProposals
 from raftcache.node.places import Places
+from raftcache.node.purging import Purging
 from raftcache.node.reads import READ_BYTES_PER_TURN
 from raftcache.node.reconciler import Reconciler
 from raftcache.node.replica import Replica
@@ -121,6 +126,8 @@ class Engine:
         self.shared_directory = SharedDocument(
             DIRECTORY, self.directory_copy, surroundings, self.places, self.router.submit
         )
+        self.allotting = Allotting(surroundings, self.places, self.router.submit)
+        self.purging = Purging(self.places, self.lifecycle, self.room, self.own_proposals)
         self.reconciler = Reconciler(
             surroundings, self.places, self.agenda, self.lifecycle, self.leaderships, self.shared_directory
         )
@@ -129,6 +136,7 @@ class Engine:
             KIND_FORWARD: self.router.on_forwarded,
             DIRECTORY.asked: at_once(self.shared_directory.on_asked),
             DIRECTORY.pushed: at_once(self.shared_directory.on_pushed),
+            KIND_NAMESPACES: as_document(partial(write_reports, self.places, self._clock)),
             KIND_LEADER: at_once(self.places.on_asked),
             KIND_WILLING: at_once(self.leaderships.on_standing_asked),
             KIND_TIME: at_once(self.timekeeping.on_asked),
@@ -446,6 +454,8 @@ class Engine:
         self.leaderships.tick()
         self.watches.tick()
         self.reconciler.tick()
+        self.allotting.tick()
+        self.purging.tick()
         self.shared_directory.tick()
         self.agenda.wake()
 

@@ -29,6 +29,8 @@ KIND_HISTORY = 12
 """What changed in this shard after this revision? See `history_exchange`."""
 KIND_WATCHED = 13
 """Watchers wait at a follower of this shard: tell it of each commit at once."""
+KIND_NAMESPACES = 14
+"""What do your replicas hold of each namespace? JSON; see `namespace_reports`."""
 KIND_IDENTIFY = 16
 """Who are you? Answered by identity and addresses. JSON."""
 KIND_INIT = 17

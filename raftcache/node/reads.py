@@ -184,6 +184,8 @@ class Reads:
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
             self._leave_to_leader(request, f"this replica may be {age_ms} ms behind")
         elif not (machine.expiring and self._puts_off(request, result, machine, now_ms)):
+            if type(operation) is Get and type(result) is GetResult:
+                machine.namespaces.count_get(operation.namespace, hit=result.entry is not None)
             if request.room is not None:
                 request.room.bytes_left -= size
             self._requests.answer(request, result, self._shard, machine.applied_index, age_ms)

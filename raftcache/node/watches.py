@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from raftcache.errors import Compacted, Overloaded, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.feature_level import CACHE
 from raftcache.ids import ShardId
 from raftcache.kv.operations import Scan, ScanResult
@@ -61,6 +61,8 @@ class Watches:
         self._work: deque[Iterator[int]] = deque()
         """Each yields what its steps cost."""
         self._tending = False
+        self._namespaces_epoch = 0
+        """Of the list that the watchers were last compared with."""
 
     # --- What a front asks --------------------------------------------------------------------------------------------
 
@@ -212,6 +214,13 @@ class Watches:
             self._begin(self._tend())
 
     def _tend(self) -> Iterator[int]:
+        listed = self._places.directory.namespaces
+        if listed.epoch != self._namespaces_epoch:
+            self._namespaces_epoch = listed.epoch
+            numbers = {namespace.number for namespace in listed.by_name.values()}
+            for watcher in [each for each in self.watchers if each.selection.namespace not in numbers]:
+                self.end(watcher, NamespaceNotFound("the namespace was dropped, with all its keys"))
+                yield WATCHER_COST
         for feed in list(self._feeds.values()):
             moved = self._has_moved(feed)
             if moved or not feed.tick(self._clock.monotonic_ns()):

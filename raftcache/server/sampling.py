@@ -5,7 +5,7 @@ from raftcache.ids import NO_REPLICA
 from raftcache.node.host import Host
 from raftcache.node.replica import Replica
 from raftcache.node.status import ROLE_NAMES
-from raftcache.telemetry.samples import NodeSample, PeerSample, ShardSample
+from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 from raftcache.transport.links import LinkState
 from raftcache.transport.peers import PeerNetwork
 
@@ -18,6 +18,7 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
     return NodeSample(
         shards=[_shard(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
+        namespaces=_namespaces(list(engine.replicas.values())),
         peers=_peers(network),
         disk_free_bytes=disk_free_bytes,
         wal_bytes=engine.wal.log_bytes,
@@ -56,6 +57,21 @@ def _shard(replica: Replica) -> ShardSample:
         state_bytes=replica.state_bytes,
         full=bool(replica.full),
     )
+
+
+def _namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
+    samples: dict[str, NamespaceSample] = {}
+    for namespaces in [replica.machine.namespaces for replica in replicas if replica.machine is not None]:
+        for number, share in namespaces.shares.items():
+            total = samples.setdefault(share.namespace.name, NamespaceSample())
+            used, activity = namespaces.usage(number), namespaces.activity[number]
+            total.used_bytes += used.record_bytes
+            total.keys += used.keys
+            total.hits += activity.hits
+            total.misses += activity.misses
+            total.evictions += activity.evictions
+            total.expirations += activity.expirations
+    return samples
 
 
 def _peers(network: PeerNetwork) -> list[PeerSample]:

@@ -23,7 +23,7 @@ from prometheus_client.utils import floatToGoString
 
 from raftcache.telemetry import names
 from raftcache.telemetry.names import Metric, MetricKind
-from raftcache.telemetry.samples import NodeSample, PeerSample, ShardSample
+from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 
 NS_PER_SECOND = 1_000_000_000
 
@@ -171,6 +171,15 @@ _SHARD_METRICS: tuple[tuple[Metric, Callable[[ShardSample], float]], ...] = (
     (names.STATE_BYTES, lambda sample: sample.state_bytes),
 )
 
+_NAMESPACE_METRICS: tuple[tuple[Metric, Callable[[NamespaceSample], float]], ...] = (
+    (names.NAMESPACE_BYTES, lambda sample: sample.used_bytes),
+    (names.NAMESPACE_KEYS, lambda sample: sample.keys),
+    (names.NAMESPACE_HITS, lambda sample: sample.hits),
+    (names.NAMESPACE_MISSES, lambda sample: sample.misses),
+    (names.NAMESPACE_EVICTIONS, lambda sample: sample.evictions),
+    (names.NAMESPACE_EXPIRATIONS, lambda sample: sample.expirations),
+)
+
 _PEER_METRICS: tuple[tuple[Metric, Callable[[PeerSample], float]], ...] = (
     (names.PEER_CONNECTED, lambda sample: sample.connected),
     (names.PEER_ROUND_TRIP, lambda sample: sample.round_trip_seconds),
@@ -236,6 +245,11 @@ class NodeCollector:
             family = _family(peer_metric)
             for peer in node.peers:
                 family.add_metric([peer.peer], read_peer(peer))
+            yield family
+        for namespace_metric, read_namespace in _NAMESPACE_METRICS:
+            family = _family(namespace_metric)
+            for name, namespace in node.namespaces.items():
+                family.add_metric([name], read_namespace(namespace))
             yield family
         # With very many shards the node's sums above have to do: series are what a Prometheus pays for.
         if len(node.shards) <= self._shard_metrics_max:

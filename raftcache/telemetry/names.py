@@ -201,6 +201,24 @@ RAFT_FOLLOWER_LAG = _gauge(
 STATE_RECORDS = _gauge("raftcache_state_records", "Keys in this replica's state.", "shard")
 STATE_BYTES = _gauge("raftcache_state_bytes", "Bytes of this replica's live state.", "shard")
 
+# Namespaces.
+NAMESPACE_BYTES = _gauge(
+    "raftcache_namespace_bytes", "Bytes that a namespace counts in this node's replicas.", "namespace"
+)
+NAMESPACE_KEYS = _gauge("raftcache_namespace_keys", "Keys of a namespace in this node's replicas.", "namespace")
+NAMESPACE_HITS = _total(
+    "raftcache_namespace_hits_total", "Gets that this node's replicas answered with a key.", "namespace"
+)
+NAMESPACE_MISSES = _total(
+    "raftcache_namespace_misses_total", "Gets that this node's replicas answered with no key.", "namespace"
+)
+NAMESPACE_EVICTIONS = _total(
+    "raftcache_namespace_evictions_total", "Keys evicted from this node's replicas.", "namespace"
+)
+NAMESPACE_EXPIRATIONS = _total(
+    "raftcache_namespace_expirations_total", "Expired keys removed from this node's replicas.", "namespace"
+)
+
 # The node.
 NODE_REPLICAS = _gauge("raftcache_node_replicas", "Replicas on this node, by role.", "role")
 NODE_LEADERS = _gauge("raftcache_node_leaders", "Shards that this node leads.")

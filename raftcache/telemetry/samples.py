@@ -47,11 +47,24 @@ class PeerSample:
 
 
 @dataclass(slots=True)
+class NamespaceSample:
+    """One namespace, summed over the replicas of this node."""
+
+    used_bytes: int = 0
+    keys: int = 0
+    hits: int = 0
+    misses: int = 0
+    evictions: int = 0
+    expirations: int = 0
+
+
+@dataclass(slots=True)
 class NodeSample:
     """Everything at one moment."""
 
     shards: Sequence[ShardSample] = field(default_factory=tuple)
     peers: Sequence[PeerSample] = field(default_factory=tuple)
+    namespaces: Mapping[str, NamespaceSample] = field(default_factory=dict)
     disk_free_bytes: int = 0
     wal_bytes: int = 0
     in_flight_requests: int = 0

@@ -15,8 +15,6 @@ Optional metadata:
   call with IDENTITY_MISMATCH, so that an address which changes hands never takes your writes.
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
-
-`namespace` is reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc
@@ -43,25 +41,25 @@ class GetRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     MAX_AGE_MS_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     max_age_ms: _builtins.int
     """If not 0: the nearest replica answers if it is at most so many milliseconds behind, else the leader. Leave `consistency`
     unset.
     """
-    namespace: _builtins.int
-    """Reserved; 0."""
     consistency: _types_pb2.Consistency.ValueType
     """How fresh the answer must be."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         max_age_ms: _builtins.int = ...,
-        namespace: _builtins.int = ...,
         consistency: _types_pb2.Consistency.ValueType = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -117,9 +115,9 @@ class PutRequest(_message.Message):
     KEEP_TTL_FIELD_NUMBER: _builtins.int
     NO_TTL_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     GUARD_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
@@ -138,8 +136,8 @@ class PutRequest(_message.Message):
     """The key does not expire."""
     lease: _builtins.int
     """The key vanishes when this lease of its slot ends. 0: the key leaves the lease that it had, unless `keep_ttl`."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
         """All must hold, else nothing is written. They compare this key only."""
@@ -165,9 +163,9 @@ class PutRequest(_message.Message):
         keep_ttl: _builtins.bool = ...,
         no_ttl: _builtins.bool = ...,
         lease: _builtins.int = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
         guard: _types_pb2.Guard | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "guard", b"guard", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -228,15 +226,15 @@ class DeleteRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     RETURN_PREVIOUS_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     GUARD_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     return_previous: _builtins.bool
     """Return what was stored before."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
         """All must hold, else nothing is removed. They compare this key only."""
@@ -255,9 +253,9 @@ class DeleteRequest(_message.Message):
         key: _builtins.bytes = ...,
         conditions: _abc.Iterable[_types_pb2.Condition] | None = ...,
         return_previous: _builtins.bool = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
         guard: _types_pb2.Guard | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -326,8 +324,8 @@ class CompareAndSwapRequest(_message.Message):
     KEEP_TTL_FIELD_NUMBER: _builtins.int
     NO_TTL_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     expected: _builtins.bytes
@@ -346,8 +344,8 @@ class CompareAndSwapRequest(_message.Message):
     """The key does not expire."""
     lease: _builtins.int
     """The key vanishes when this lease of its slot ends. 0: the key leaves the lease that it had, unless `keep_ttl`."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
@@ -364,8 +362,8 @@ class CompareAndSwapRequest(_message.Message):
         keep_ttl: _builtins.bool = ...,
         no_ttl: _builtins.bool = ...,
         lease: _builtins.int = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "expected", b"expected", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -432,8 +430,8 @@ class IncrementRequest(_message.Message):
     EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
     NO_TTL_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     delta: _builtins.int
@@ -454,8 +452,8 @@ class IncrementRequest(_message.Message):
     """The key keeps the TTL that it has."""
     no_ttl: _builtins.bool
     """The key does not expire."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
@@ -473,8 +471,8 @@ class IncrementRequest(_message.Message):
         expire_at_ms: _builtins.int = ...,
         keep_ttl: _builtins.bool = ...,
         no_ttl: _builtins.bool = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delta", b"_delta", "_maximum", b"_maximum", "_minimum", b"_minimum", "delta", b"delta", "expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "maximum", b"maximum", "minimum", b"minimum", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -550,8 +548,8 @@ class AppendRequest(_message.Message):
     EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
     NO_TTL_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
@@ -566,8 +564,8 @@ class AppendRequest(_message.Message):
     """The key keeps the TTL that it has."""
     no_ttl: _builtins.bool
     """The key does not expire."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
@@ -582,8 +580,8 @@ class AppendRequest(_message.Message):
         expire_at_ms: _builtins.int = ...,
         keep_ttl: _builtins.bool = ...,
         no_ttl: _builtins.bool = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -636,8 +634,8 @@ class TouchRequest(_message.Message):
     EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
     NO_TTL_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     return_previous: _builtins.bool
@@ -652,8 +650,8 @@ class TouchRequest(_message.Message):
     """The key keeps the TTL that it has."""
     no_ttl: _builtins.bool
     """The key does not expire."""
-    namespace: _builtins.int
-    """Reserved; 0."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """Makes the write exactly-once."""
@@ -668,8 +666,8 @@ class TouchRequest(_message.Message):
         expire_at_ms: _builtins.int = ...,
         keep_ttl: _builtins.bool = ...,
         no_ttl: _builtins.bool = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "expiry", b"expiry", "keep_ttl", b"keep_ttl", "no_ttl", b"no_ttl", "sliding_ttl_ms", b"sliding_ttl_ms", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -722,20 +720,20 @@ class TimeToLiveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
-    namespace: _builtins.int
-    """Reserved; 0."""
     consistency: _types_pb2.Consistency.ValueType
     """How fresh the answer must be."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
-        namespace: _builtins.int = ...,
         consistency: _types_pb2.Consistency.ValueType = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -793,8 +791,8 @@ class ScanRequest(_message.Message):
     COUNT_ONLY_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     lo: _builtins.bytes
     """The first key; empty: from the start."""
     hi: _builtins.bytes
@@ -813,10 +811,10 @@ class ScanRequest(_message.Message):
     """Ask this shard alone."""
     page_token: _builtins.bytes
     """The `next_page_token` of the page before, with all other fields as they were; empty for the first page."""
-    namespace: _builtins.int
-    """Reserved; 0."""
     consistency: _types_pb2.Consistency.ValueType
     """How fresh the answer must be."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     def __init__(
         self,
         *,
@@ -828,8 +826,8 @@ class ScanRequest(_message.Message):
         count_only: _builtins.bool = ...,
         shard: _builtins.int | None = ...,
         page_token: _builtins.bytes = ...,
-        namespace: _builtins.int = ...,
         consistency: _types_pb2.Consistency.ValueType = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -902,7 +900,7 @@ class DeleteRangeRequest(_message.Message):
     """Maximum keys of this step; 0 or more than 256: 256."""
     token: _builtins.bytes
     """The `next_token` of the step before, with the same range; empty for the first."""
-    namespace: _builtins.int
+    namespace: _builtins.str
     """As in ScanRequest."""
     def __init__(
         self,
@@ -911,7 +909,7 @@ class DeleteRangeRequest(_message.Message):
         hi: _builtins.bytes = ...,
         limit: _builtins.int = ...,
         token: _builtins.bytes = ...,
-        namespace: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -958,12 +956,12 @@ class RandomKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
-    namespace: _builtins.int
+    namespace: _builtins.str
     """As in ScanRequest."""
     def __init__(
         self,
         *,
-        namespace: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1006,11 +1004,11 @@ class TransactionRequest(_message.Message):
     CONDITIONS_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
     OTHERWISE_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     GUARD_FIELD_NUMBER: _builtins.int
-    namespace: _builtins.int
-    """Reserved; 0."""
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The name of the namespace; empty: that of the batch or transaction, else the default one."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
         """All must hold for `then` to run. Without conditions `then` runs."""
@@ -1039,9 +1037,9 @@ class TransactionRequest(_message.Message):
         conditions: _abc.Iterable[_types_pb2.Condition] | None = ...,
         then: _abc.Iterable[Global___Operation] | None = ...,
         otherwise: _abc.Iterable[Global___Operation] | None = ...,
-        namespace: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
         guard: _types_pb2.Guard | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1354,6 +1352,9 @@ class BatchRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace of the operations that name none."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At most `limits.batch_operations_max` operations and `limits.batch_bytes_max` bytes."""
@@ -1362,10 +1363,11 @@ class BatchRequest(_message.Message):
         self,
         *,
         operations: _abc.Iterable[Global___Operation] | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "operations", b"operations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1404,12 +1406,15 @@ class PipelineRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Returned in the answer. Choose a different one for each batch."""
     timeout_ms: _builtins.int
     """Milliseconds after which operations that have not begun are refused; 0: the server's default. The deadline of the
     stream, if it has one, applies as well.
     """
+    namespace: _builtins.str
+    """The namespace of the operations that name none."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """As in BatchRequest."""
@@ -1420,10 +1425,11 @@ class PipelineRequest(_message.Message):
         request_id: _builtins.int = ...,
         operations: _abc.Iterable[Global___Operation] | None = ...,
         timeout_ms: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations", "request_id", b"request_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "operations", b"operations", "request_id", b"request_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

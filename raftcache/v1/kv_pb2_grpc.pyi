@@ -15,8 +15,6 @@ Optional metadata:
   call with IDENTITY_MISMATCH, so that an address which changes hands never takes your writes.
 - `raftcache-reply-bytes-max`: how large an answer your client accepts, in decimal. By default answers to scans, batches
   and transactions fit into 4 MiB, gRPC's limit. What does not fit is reported as an error, never cut off.
-
-`namespace` is reserved for later releases; a value other than 0 is refused.
 """
 
 from collections import abc as _abc

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftcache.v1 import types_pb2 as raftcache_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/watch.proto\x12\x0craftcache.v1\x1a\x18raftcache/v1/types.proto\"}\n\x0cWatchRequest\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12+\n\x06\x63reate\x18\x02 \x01(\x0b\x32\x19.raftcache.v1.WatchCreateH\x00\x12\x10\n\x06\x63\x61ncel\x18\x03 \x01(\x08H\x00\x12\x12\n\x08progress\x18\x04 \x01(\x08H\x00\x42\x08\n\x06\x61\x63tion\"\xa3\x01\n\x0bWatchCreate\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06prefix\x18\x02 \x01(\x0c\x12\n\n\x02lo\x18\x03 \x01(\x0c\x12\n\n\x02hi\x18\x04 \x01(\x0c\x12\x10\n\x08position\x18\x05 \x01(\t\x12\x10\n\x08previous\x18\x06 \x01(\x08\x12&\n\x05kinds\x18\x07 \x03(\x0e\x32\x17.raftcache.v1.EventKind\x12\x13\n\x0bprogress_ms\x18\x08 \x01(\r\"\xc8\x01\n\rWatchResponse\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\t\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12(\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x18.raftcache.v1.WatchEvent\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x10\n\x08\x66ragment\x18\x06 \x01(\x08\x12\r\n\x05\x65nded\x18\x07 \x01(\x08\x12(\n\x05\x65rror\x18\x08 \x01(\x0b\x32\x19.raftcache.v1.ErrorDetail\"\xa3\x01\n\nWatchEvent\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.raftcache.v1.EventKind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12%\n\x05\x65ntry\x18\x04 \x01(\x0b\x32\x16.raftcache.v1.KeyEntry\x12(\n\x08previous\x18\x05 \x01(\x0b\x32\x16.raftcache.v1.KeyEntry*\x82\x01\n\tEventKind\x12\x1a\n\x16\x45VENT_KIND_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x45VENT_KIND_PUT\x10\x01\x12\x15\n\x11\x45VENT_KIND_DELETE\x10\x02\x12\x16\n\x12\x45VENT_KIND_EXPIRED\x10\x03\x12\x16\n\x12\x45VENT_KIND_EVICTED\x10\x04\x42\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/watch.proto\x12\x0craftcache.v1\x1a\x18raftcache/v1/types.proto\"}\n\x0cWatchRequest\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12+\n\x06\x63reate\x18\x02 \x01(\x0b\x32\x19.raftcache.v1.WatchCreateH\x00\x12\x10\n\x06\x63\x61ncel\x18\x03 \x01(\x08H\x00\x12\x12\n\x08progress\x18\x04 \x01(\x08H\x00\x42\x08\n\x06\x61\x63tion\"\xb6\x01\n\x0bWatchCreate\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06prefix\x18\x02 \x01(\x0c\x12\n\n\x02lo\x18\x03 \x01(\x0c\x12\n\n\x02hi\x18\x04 \x01(\x0c\x12\x10\n\x08position\x18\x05 \x01(\t\x12\x10\n\x08previous\x18\x06 \x01(\x08\x12&\n\x05kinds\x18\x07 \x03(\x0e\x32\x17.raftcache.v1.EventKind\x12\x13\n\x0bprogress_ms\x18\x08 \x01(\r\x12\x11\n\tnamespace\x18# \x01(\t\"\xc8\x01\n\rWatchResponse\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\t\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12(\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x18.raftcache.v1.WatchEvent\x12\r\n\x05shard\x18\x05 \x01(\r\x12\x10\n\x08\x66ragment\x18\x06 \x01(\x08\x12\r\n\x05\x65nded\x18\x07 \x01(\x08\x12(\n\x05\x65rror\x18\x08 \x01(\x0b\x32\x19.raftcache.v1.ErrorDetail\"\xa3\x01\n\nWatchEvent\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.raftcache.v1.EventKind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12%\n\x05\x65ntry\x18\x04 \x01(\x0b\x32\x16.raftcache.v1.KeyEntry\x12(\n\x08previous\x18\x05 \x01(\x0b\x32\x16.raftcache.v1.KeyEntry*\x82\x01\n\tEventKind\x12\x1a\n\x16\x45VENT_KIND_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x45VENT_KIND_PUT\x10\x01\x12\x15\n\x11\x45VENT_KIND_DELETE\x10\x02\x12\x16\n\x12\x45VENT_KIND_EXPIRED\x10\x03\x12\x16\n\x12\x45VENT_KIND_EVICTED\x10\x04\x42\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,14 +33,14 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftcache.v1.watch_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\030raftcache/v1;raftcachev1'
-  _globals['_EVENTKIND']._serialized_start=731
-  _globals['_EVENTKIND']._serialized_end=861
+  _globals['_EVENTKIND']._serialized_start=750
+  _globals['_EVENTKIND']._serialized_end=880
   _globals['_WATCHREQUEST']._serialized_start=68
   _globals['_WATCHREQUEST']._serialized_end=193
   _globals['_WATCHCREATE']._serialized_start=196
-  _globals['_WATCHCREATE']._serialized_end=359
-  _globals['_WATCHRESPONSE']._serialized_start=362
-  _globals['_WATCHRESPONSE']._serialized_end=562
-  _globals['_WATCHEVENT']._serialized_start=565
-  _globals['_WATCHEVENT']._serialized_end=728
+  _globals['_WATCHCREATE']._serialized_end=378
+  _globals['_WATCHRESPONSE']._serialized_start=381
+  _globals['_WATCHRESPONSE']._serialized_end=581
+  _globals['_WATCHEVENT']._serialized_start=584
+  _globals['_WATCHEVENT']._serialized_end=747
 # @@protoc_insertion_point(module_scope)

@@ -108,6 +108,7 @@ class WatchCreate(_message.Message):
     PREVIOUS_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     PROGRESS_MS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """One key."""
     prefix: _builtins.bytes
@@ -124,6 +125,8 @@ class WatchCreate(_message.Message):
     """Send what was stored before with each event."""
     progress_ms: _builtins.int
     """Send a progress mark every so many milliseconds, at most once per `raft.tick_ms`; 0: never."""
+    namespace: _builtins.str
+    """The name of the namespace; empty: the default one. The watcher ends with NAMESPACE_NOT_FOUND when it is dropped."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___EventKind.ValueType]:
         """Send only these kinds; empty: all."""
@@ -139,10 +142,11 @@ class WatchCreate(_message.Message):
         previous: _builtins.bool = ...,
         kinds: _abc.Iterable[Global___EventKind.ValueType] | None = ...,
         progress_ms: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hi", b"hi", "key", b"key", "kinds", b"kinds", "lo", b"lo", "position", b"position", "prefix", b"prefix", "previous", b"previous", "progress_ms", b"progress_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hi", b"hi", "key", b"key", "kinds", b"kinds", "lo", b"lo", "namespace", b"namespace", "position", b"position", "prefix", b"prefix", "previous", b"previous", "progress_ms", b"progress_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

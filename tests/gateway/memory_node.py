@@ -19,6 +19,7 @@ from raftcache.kv.operations import Command, Failure, PutMany, Result
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.api import ClusterInfo, Consistency, NodeInfo, ReplicaInfo, Reply, ReplySink, Request, ShardInfo
 from raftcache.node.directory import split_slots
+from raftcache.node.namespace_list import first_namespaces
 from raftcache.node.results import deal_out
 from raftcache.node.watches import Watches
 from tests.simulation.clock import ManualClock
@@ -35,6 +36,7 @@ class MemoryNode:
     """`Submit` and `Routes` over one state machine for each of `shards` shards, numbered from 1."""
 
     def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: KvLimits | None = None) -> None:
+        self.namespaces = first_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
         self.limits = limits or KvLimits()
         self.ranges = split_slots(shards)
@@ -139,6 +141,9 @@ class MemoryNode:
 
     def slot_owners(self) -> Sequence[ShardId]:
         return [self.shard_of(Slot(slot)) for slot in range(SLOT_COUNT)]
+
+    def namespace(self, name: str) -> int:
+        return self.namespaces.named(name or "default").number
 
     def hint(self, shard: ShardId) -> Hint | None:
         return Hint(OTHER_ADDRESS, EPOCH) if shard in self.led_elsewhere else None

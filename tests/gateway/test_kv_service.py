@@ -390,10 +390,10 @@ def test_reads_are_answered_in_pieces_and_writes_together(caller: Caller) -> Non
         ("Put", kv_pb2.PutRequest(key=b"k", value=bytes((1 << 20) + 1)), "VALUE_TOO_LARGE"),
         ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=0), "INVALID_REQUEST"),
         ("Put", kv_pb2.PutRequest(key=b"k", lease=1), "CROSS_SLOT"),
-        ("Get", kv_pb2.GetRequest(key=b"k", namespace=1), "INVALID_REQUEST"),
+        ("Get", kv_pb2.GetRequest(key=b"k", namespace="nowhere"), "NAMESPACE_NOT_FOUND"),
         ("Get", kv_pb2.GetRequest(key=b"k", consistency=9), "INVALID_REQUEST"),  # type: ignore[arg-type]
         ("Scan", kv_pb2.ScanRequest(consistency=9), "INVALID_REQUEST"),  # type: ignore[arg-type]
-        ("Scan", kv_pb2.ScanRequest(namespace=1), "INVALID_REQUEST"),
+        ("Scan", kv_pb2.ScanRequest(namespace="nowhere"), "NAMESPACE_NOT_FOUND"),
         ("Scan", kv_pb2.ScanRequest(shard=0), "INVALID_REQUEST"),
         ("Scan", kv_pb2.ScanRequest(lo=bytes(500)), "KEY_TOO_LONG"),
         ("Put", kv_pb2.PutRequest(key=b"k", conditions=[types_pb2.Condition()]), "INVALID_REQUEST"),
@@ -548,13 +548,13 @@ def test_no_bytes_break_the_service(method: str, data: bytes) -> None:
 
 @pytest.mark.parametrize("translation", TRANSLATIONS, ids=lambda translation: translation.operation.__name__)
 def test_whatever_a_request_says_stands_in_its_operation(translation: Translation) -> None:
-    """Also what this release refuses, such as a namespace: forgotten, it would mean another key."""
+    """No field is forgotten; the namespace is looked up later, for all operations alike."""
     message = translation.request()
     for field in message.DESCRIPTOR.fields:
-        if field.message_type is None and field.enum_type is None:
+        if field.message_type is None and field.enum_type is None and field.name != "namespace":
             setattr(message, field.name, b"x" if field.type == field.TYPE_BYTES else 1)
     operation = translation.decode(message)
     said = [field.name for field in fields(operation) if field.name in message.DESCRIPTOR.fields_by_name]
     for name in said:
-        if message.DESCRIPTOR.fields_by_name[name].message_type is None:
+        if message.DESCRIPTOR.fields_by_name[name].message_type is None and name != "namespace":
             assert getattr(message, name) == getattr(operation, name), name

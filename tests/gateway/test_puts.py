@@ -35,7 +35,7 @@ def decorated(draw: st.DrawFn) -> kv_pb2.Operation:
     elif extra == 3:
         put.lease = 1
     elif extra == 4:
-        put.namespace = draw(st.integers(1, 2))
+        put.namespace = draw(st.sampled_from(["default", "nowhere"]))
     elif extra == 5:
         put.stamp.CopyFrom(types_pb2.SessionStamp(session=1, sequence=1, first_unacked=1))
     elif extra == 6:

@@ -139,7 +139,6 @@ def test_a_failed_step_is_repeated_through_another_gateway() -> None:
     "fields",
     [
         {},
-        {"lo": b"a", "namespace": SYSTEM_NAMESPACE},
         *({"lo": b"a", "token": token} for token in (b"\1", b"\1\0\0", b"\1\0\1x", b"\1\0\1" + bytes(12))),
     ],
 )

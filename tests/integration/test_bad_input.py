@@ -74,7 +74,6 @@ BAD = {
         ("comparison", "77"),
     ),
     "TTL of 0": ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=0), "INVALID_REQUEST", ("TTL is 0", "Leave it out")),
-    "reserved namespace": ("Get", kv_pb2.GetRequest(key=b"k", namespace=3), "INVALID_REQUEST", ("namespace 3",)),
     "too many operations": (
         "Batch",
         kv_pb2.BatchRequest(operations=[get(b"k")] * 1001),

@@ -54,6 +54,38 @@ REPLICA_ACTION_PROMOTE: ReplicaAction.ValueType  # 4
 """Make the learner on `node` a voter."""
 Global___ReplicaAction: _TypeAlias = ReplicaAction  # noqa: Y015
 
+class _Eviction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    EVICTION_UNSPECIFIED: _Eviction.ValueType  # 0
+    """As it is; in a new namespace, none."""
+    EVICTION_NONE: _Eviction.ValueType  # 1
+    """Refuse writes that add bytes or keys."""
+    EVICTION_LRU: _Eviction.ValueType  # 2
+    """Remove the keys that were used least recently."""
+    EVICTION_LFU: _Eviction.ValueType  # 3
+    """Remove the keys that are used least often."""
+    EVICTION_TTL: _Eviction.ValueType  # 4
+    """Remove the keys that expire soonest."""
+
+class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
+    """What a namespace does at its limit."""
+
+EVICTION_UNSPECIFIED: Eviction.ValueType  # 0
+"""As it is; in a new namespace, none."""
+EVICTION_NONE: Eviction.ValueType  # 1
+"""Refuse writes that add bytes or keys."""
+EVICTION_LRU: Eviction.ValueType  # 2
+"""Remove the keys that were used least recently."""
+EVICTION_LFU: Eviction.ValueType  # 3
+"""Remove the keys that are used least often."""
+EVICTION_TTL: Eviction.ValueType  # 4
+"""Remove the keys that expire soonest."""
+Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
+
 @_typing.final
 class GetClusterRequest(_message.Message):
     """Asks for the whole cluster."""
@@ -756,3 +788,347 @@ class LocateKeyResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocateKeyResponse: _TypeAlias = LocateKeyResponse  # noqa: Y015
+
+@_typing.final
+class NamespaceSettings(_message.Message):
+    """The settings of a namespace. In a request, an absent one stays as it is, and 0 takes it away."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
+    KEYS_MAX_FIELD_NUMBER: _builtins.int
+    EVICTION_FIELD_NUMBER: _builtins.int
+    DEFAULT_TTL_MS_FIELD_NUMBER: _builtins.int
+    bytes_max: _builtins.int
+    """The limit of bytes, of all shards together."""
+    keys_max: _builtins.int
+    """The limit of keys, of all shards together."""
+    eviction: Global___Eviction.ValueType
+    """Any but none needs a limit."""
+    default_ttl_ms: _builtins.int
+    """The TTL of keys whose write names none."""
+    def __init__(
+        self,
+        *,
+        bytes_max: _builtins.int | None = ...,
+        keys_max: _builtins.int | None = ...,
+        eviction: Global___Eviction.ValueType = ...,
+        default_ttl_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_default_ttl_ms", b"_default_ttl_ms", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "default_ttl_ms", b"default_ttl_ms", "keys_max", b"keys_max"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_default_ttl_ms", b"_default_ttl_ms", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "default_ttl_ms", b"default_ttl_ms", "eviction", b"eviction", "keys_max", b"keys_max"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__bytes_max: _TypeAlias = _typing.Literal["bytes_max"]  # noqa: Y015
+    _WhichOneofArgType__bytes_max: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max"]  # noqa: Y015
+    _WhichOneofReturnType__default_ttl_ms: _TypeAlias = _typing.Literal["default_ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__default_ttl_ms: _TypeAlias = _typing.Literal["_default_ttl_ms", b"_default_ttl_ms"]  # noqa: Y015
+    _WhichOneofReturnType__keys_max: _TypeAlias = _typing.Literal["keys_max"]  # noqa: Y015
+    _WhichOneofArgType__keys_max: _TypeAlias = _typing.Literal["_keys_max", b"_keys_max"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes_max) -> _WhichOneofReturnType__bytes_max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__default_ttl_ms) -> _WhichOneofReturnType__default_ttl_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keys_max) -> _WhichOneofReturnType__keys_max | None: ...
+
+Global___NamespaceSettings: _TypeAlias = NamespaceSettings  # noqa: Y015
+
+@_typing.final
+class CreateNamespaceRequest(_message.Message):
+    """Creates a namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """1 to 64 of `a-z 0-9 _ . -`, beginning with a letter or digit."""
+    @_builtins.property
+    def settings(self) -> Global___NamespaceSettings:
+        """Without any it has no limit and no default TTL."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings: Global___NamespaceSettings | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateNamespaceRequest: _TypeAlias = CreateNamespaceRequest  # noqa: Y015
+
+@_typing.final
+class CreateNamespaceResponse(_message.Message):
+    """The answer to CreateNamespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """What was done, in words."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateNamespaceResponse: _TypeAlias = CreateNamespaceResponse  # noqa: Y015
+
+@_typing.final
+class ChangeNamespaceRequest(_message.Message):
+    """Changes settings of a namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Which one; `default` is possible."""
+    @_builtins.property
+    def settings(self) -> Global___NamespaceSettings:
+        """What is to change."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings: Global___NamespaceSettings | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeNamespaceRequest: _TypeAlias = ChangeNamespaceRequest  # noqa: Y015
+
+@_typing.final
+class ChangeNamespaceResponse(_message.Message):
+    """The answer to ChangeNamespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """What was done, in words."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeNamespaceResponse: _TypeAlias = ChangeNamespaceResponse  # noqa: Y015
+
+@_typing.final
+class DropNamespaceRequest(_message.Message):
+    """Drops a namespace. Succeeds if there is none of this name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Which one."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DropNamespaceRequest: _TypeAlias = DropNamespaceRequest  # noqa: Y015
+
+@_typing.final
+class DropNamespaceResponse(_message.Message):
+    """The answer to DropNamespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """What was done, in words."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DropNamespaceResponse: _TypeAlias = DropNamespaceResponse  # noqa: Y015
+
+@_typing.final
+class ListNamespacesRequest(_message.Message):
+    """Asks for namespaces."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Only this one; empty: all."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListNamespacesRequest: _TypeAlias = ListNamespacesRequest  # noqa: Y015
+
+@_typing.final
+class ListNamespacesResponse(_message.Message):
+    """The answer to ListNamespaces."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___Namespace]:
+        """The oldest first."""
+
+    def __init__(
+        self,
+        *,
+        namespaces: _abc.Iterable[Global___Namespace] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListNamespacesResponse: _TypeAlias = ListNamespacesResponse  # noqa: Y015
+
+@_typing.final
+class Namespace(_message.Message):
+    """One namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    HITS_FIELD_NUMBER: _builtins.int
+    MISSES_FIELD_NUMBER: _builtins.int
+    EVICTIONS_FIELD_NUMBER: _builtins.int
+    EXPIRATIONS_FIELD_NUMBER: _builtins.int
+    SHARES_FIELD_NUMBER: _builtins.int
+    SILENT_SHARDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    used_bytes: _builtins.int
+    """What its keys count for against `bytes_max`."""
+    keys: _builtins.int
+    """Its keys; expired ones count until they are removed."""
+    hits: _builtins.int
+    """Gets that found their key. Each replica counts from its own start."""
+    misses: _builtins.int
+    """Gets that did not."""
+    evictions: _builtins.int
+    """Keys that were evicted since it was created."""
+    expirations: _builtins.int
+    """Expired keys that were removed since it was created."""
+    @_builtins.property
+    def settings(self) -> Global___NamespaceSettings:
+        """Its settings."""
+
+    @_builtins.property
+    def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceShare]:
+        """By shard."""
+
+    @_builtins.property
+    def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards that did not report; the numbers lack them."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings: Global___NamespaceSettings | None = ...,
+        used_bytes: _builtins.int = ...,
+        keys: _builtins.int = ...,
+        hits: _builtins.int = ...,
+        misses: _builtins.int = ...,
+        evictions: _builtins.int = ...,
+        expirations: _builtins.int = ...,
+        shares: _abc.Iterable[Global___NamespaceShare] | None = ...,
+        silent_shards: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Namespace: _TypeAlias = Namespace  # noqa: Y015
+
+@_typing.final
+class NamespaceShare(_message.Message):
+    """What one shard holds of a namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
+    KEYS_MAX_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard."""
+    used_bytes: _builtins.int
+    """As in Namespace."""
+    keys: _builtins.int
+    """As in Namespace."""
+    bytes_max: _builtins.int
+    """Its present share of the limit of bytes, if there is one."""
+    keys_max: _builtins.int
+    """Its present share of the limit of keys, if there is one."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        used_bytes: _builtins.int = ...,
+        keys: _builtins.int = ...,
+        bytes_max: _builtins.int | None = ...,
+        keys_max: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "keys_max", b"keys_max"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "keys", b"keys", "keys_max", b"keys_max", "shard", b"shard", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__bytes_max: _TypeAlias = _typing.Literal["bytes_max"]  # noqa: Y015
+    _WhichOneofArgType__bytes_max: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max"]  # noqa: Y015
+    _WhichOneofReturnType__keys_max: _TypeAlias = _typing.Literal["keys_max"]  # noqa: Y015
+    _WhichOneofArgType__keys_max: _TypeAlias = _typing.Literal["_keys_max", b"_keys_max"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes_max) -> _WhichOneofReturnType__bytes_max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keys_max) -> _WhichOneofReturnType__keys_max | None: ...
+
+Global___NamespaceShare: _TypeAlias = NamespaceShare  # noqa: Y015

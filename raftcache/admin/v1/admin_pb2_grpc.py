@@ -80,6 +80,26 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyResponse.FromString,
                 _registered_method=True)
+        self.CreateNamespace = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/CreateNamespace',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceResponse.FromString,
+                _registered_method=True)
+        self.ChangeNamespace = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ChangeNamespace',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceResponse.FromString,
+                _registered_method=True)
+        self.DropNamespace = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/DropNamespace',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
+                _registered_method=True)
+        self.ListNamespaces = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ListNamespaces',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -149,6 +169,34 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateNamespace(self, request, context):
+        """Creates a namespace. Refused if it exists with other settings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeNamespace(self, request, context):
+        """Changes settings of a namespace.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DropNamespace(self, request, context):
+        """Drops a namespace with all its keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListNamespaces(self, request, context):
+        """The namespaces, with settings and statistics.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -196,6 +244,26 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.LocateKey,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyResponse.SerializeToString,
+            ),
+            'CreateNamespace': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateNamespace,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceResponse.SerializeToString,
+            ),
+            'ChangeNamespace': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeNamespace,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceResponse.SerializeToString,
+            ),
+            'DropNamespace': grpc.unary_unary_rpc_method_handler(
+                    servicer.DropNamespace,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.SerializeToString,
+            ),
+            'ListNamespaces': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListNamespaces,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -442,6 +510,114 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/LocateKey',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.LocateKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateNamespace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/CreateNamespace',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CreateNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeNamespace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ChangeNamespace',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DropNamespace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/DropNamespace',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListNamespaces(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ListNamespaces',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,14 @@ class AdminServiceStub:
     """Changes a setting of the whole cluster while it runs."""
     LocateKey: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LocateKeyRequest, _admin_pb2.LocateKeyResponse]
     """Says which slot and shard a key belongs to."""
+    CreateNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateNamespaceRequest, _admin_pb2.CreateNamespaceResponse]
+    """Creates a namespace. Refused if it exists with other settings."""
+    ChangeNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeNamespaceRequest, _admin_pb2.ChangeNamespaceResponse]
+    """Changes settings of a namespace."""
+    DropNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DropNamespaceRequest, _admin_pb2.DropNamespaceResponse]
+    """Drops a namespace with all its keys."""
+    ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
+    """The namespaces, with settings and statistics."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -78,6 +86,14 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Changes a setting of the whole cluster while it runs."""
     LocateKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.LocateKeyRequest, _admin_pb2.LocateKeyResponse]  # type: ignore[assignment]
     """Says which slot and shard a key belongs to."""
+    CreateNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateNamespaceRequest, _admin_pb2.CreateNamespaceResponse]  # type: ignore[assignment]
+    """Creates a namespace. Refused if it exists with other settings."""
+    ChangeNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeNamespaceRequest, _admin_pb2.ChangeNamespaceResponse]  # type: ignore[assignment]
+    """Changes settings of a namespace."""
+    DropNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.DropNamespaceRequest, _admin_pb2.DropNamespaceResponse]  # type: ignore[assignment]
+    """Drops a namespace with all its keys."""
+    ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
+    """The namespaces, with settings and statistics."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows a cluster and changes its members."""
@@ -153,5 +169,37 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.LocateKeyResponse, _abc.Awaitable[_admin_pb2.LocateKeyResponse]]:
         """Says which slot and shard a key belongs to."""
+
+    @_abc_1.abstractmethod
+    def CreateNamespace(
+        self,
+        request: _admin_pb2.CreateNamespaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CreateNamespaceResponse, _abc.Awaitable[_admin_pb2.CreateNamespaceResponse]]:
+        """Creates a namespace. Refused if it exists with other settings."""
+
+    @_abc_1.abstractmethod
+    def ChangeNamespace(
+        self,
+        request: _admin_pb2.ChangeNamespaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ChangeNamespaceResponse, _abc.Awaitable[_admin_pb2.ChangeNamespaceResponse]]:
+        """Changes settings of a namespace."""
+
+    @_abc_1.abstractmethod
+    def DropNamespace(
+        self,
+        request: _admin_pb2.DropNamespaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DropNamespaceResponse, _abc.Awaitable[_admin_pb2.DropNamespaceResponse]]:
+        """Drops a namespace with all its keys."""
+
+    @_abc_1.abstractmethod
+    def ListNamespaces(
+        self,
+        request: _admin_pb2.ListNamespacesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListNamespacesResponse, _abc.Awaitable[_admin_pb2.ListNamespacesResponse]]:
+        """The namespaces, with settings and statistics."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -24,9 +24,9 @@ class SetNamespaces(SystemOperation):
     allotment: Allotment
 
     def carry_out(self, namespaces: Namespaces) -> bool:
-        """Whether it was newer than what the shard had. An older directory would bring dropped namespaces back."""
+        """Whether it follows directly on what the shard has. An older list would bring dropped namespaces back."""
         new, old = self.allotment, namespaces.allotment
-        if new.stamp <= old.stamp or new.epoch < old.epoch:
+        if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
             return False
         namespaces.adopt(new)
         return True
