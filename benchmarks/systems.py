@@ -75,6 +75,9 @@ class Raftcache:
     def leader_name(self) -> str:
         return self.leader_node().name
 
+    def follower(self) -> str:
+        return min({node.address for node in self.cluster.nodes} - {self.leader()})
+
     def leader_node(self) -> Node:
         return self.cluster.leader_of(SHARD)
 
@@ -214,6 +217,9 @@ class Etcd:
             if leader and leader == messages.number_of(status, 1, 2):
                 return client
         return ""
+
+    def follower(self) -> str:
+        return min({client for _, client, _ in self._members} - {self.leader()})
 
     def leader_name(self) -> str:
         leader = self.leader()

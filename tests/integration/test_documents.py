@@ -30,6 +30,7 @@ PAGES = (
     "docs/using/ranges.md",
     "docs/using/recipes.md",
     "docs/using/expiry.md",
+    "docs/using/watch.md",
     "docs/operating/install.md",
     "docs/operating/nodes.md",
 )
