@@ -9,6 +9,7 @@ Rules of this file:
 """
 
 import asyncio
+import contextlib
 import itertools
 import json
 import random
@@ -151,6 +152,21 @@ class Client:
             wanted = replace(wanted, op="read", extra=wanted.extra | {"asked": "delete"})
         self._record(wanted, gateway, start_ns, status, result=result, header=header_of(response))
         return Outcome(status, "", response, result)
+
+    async def listen(self, wanted: Wanted, method: str, request: Any, result_of: Callable[[Any], Json]) -> Outcome:
+        """A stream that changes nothing, read until it ends or its time is over. Its result lists those of its responses."""
+        reached = await self._reach()
+        if reached is None:
+            return Outcome(None, "nobody was reached")
+        gateway, stub = reached
+        start_ns, results = time.monotonic_ns(), []
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            async for response in getattr(stub, method)([request], timeout=self.dice.choice(CALL_SECONDS)):
+                if (result := result_of(response)) is not None:
+                    results.append(result)  # noqa: PERF401 - what came before the error counts
+        status: Status = "ok" if results else "fail"
+        self._record(wanted, gateway, start_ns, status, result=results)
+        return Outcome(status, "", results or None, results)
 
     def _record(
         self,

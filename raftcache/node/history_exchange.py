@@ -12,7 +12,7 @@ Rules of this file:
 
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftcache.errors import Compacted, RaftCacheError, Unavailable
@@ -167,7 +167,7 @@ class HistoryExchange:
     def _push_commits(self, shard: ShardId, push: bool) -> None:
         replica = self._places.local(shard)
         if replica is not None:
-            replica.raft.push_commits = push
+            replica.raft.config = replace(replica.raft.config, push_commits=push)
 
 
 def _compacted(fetch: _Fetch) -> Compacted:

@@ -212,8 +212,6 @@ class Raft:
         the log has been refilled, this replica does not campaign and votes only for logs that reach the floor.
         """
         self.config = config
-        self.push_commits = config.push_commits
-        """See `RaftConfig.push_commits`. The shell may change it at any time."""
         self.id: ReplicaId = config.replica
         self.log = RaftLog(log, applied=applied, committed=committed)
         self._random = random
@@ -1074,7 +1072,7 @@ class Raft:
 
     def _on_leader_commit(self) -> None:
         commit = self.log.commit
-        if self.push_commits:
+        if self.config.push_commits:
             self._replicate_due = True
         done = 0
         for index, size in self._uncommitted:

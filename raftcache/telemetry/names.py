@@ -290,7 +290,7 @@ RPC_FORWARDED = _total("raftcache_rpc_forwarded_total", "Operations forwarded to
 RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 
 # Watch.
-WATCHERS = _gauge("raftcache_watchers", "Watchers that this node serves.")
+WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
 WATCHERS_TOO_SLOW = _total("raftcache_watchers_too_slow_total", "Watchers ended because they read nothing for 10 s.")
 WATCHERS_COMPACTED = _total("raftcache_watchers_compacted_total", "Watchers ended because their history was gone.")
 WATCH_HISTORY_BYTES = _gauge(

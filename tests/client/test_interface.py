@@ -59,7 +59,7 @@ def test_both_clients_have_the_same_methods_with_the_same_signatures(of_threads:
 def test_everything_but_what_begins_something_is_awaited() -> None:
     """`scan` returns an iterator and `pipeline` a context manager, at once."""
     at_once = {name for name, method in public_methods(AsyncClient).items() if not inspect.iscoroutinefunction(method)}
-    assert {"__init__", "__repr__", "election", "from_env", "lease", "lock", "pipeline", "scan"} == at_once
+    assert {"__init__", "__repr__", "election", "from_env", "lease", "lock", "pipeline", "scan", "watch"} == at_once
 
 
 CLIENT_ONLY = """

@@ -70,7 +70,7 @@ def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: st
         loop = threads.submit(list, watch)
         wait_until(lambda: watch._reading is not None, "the thread to wait")
     assert [] == loop.result()
-    wait_until(lambda: not any(node.metric("raftcache_watchers") for node in cluster.nodes), "no watchers")
+    wait_until(lambda: not any(node.metric("raftcache_watchers_open") for node in cluster.nodes), "no watchers")
 
 
 def test_mistakes_are_named(client: Client) -> None:

@@ -7,9 +7,11 @@ from raftcache.feature_level import NEWEST
 from tests.simulation.expiring import Expiring
 from tests.simulation.feature import Feature
 from tests.simulation.plan import Plan, draw_plan
+from tests.simulation.watching import Watching
 
 FEATURES: dict[str, type[Feature]] = {
     "ttl": Expiring,
+    "watch": Watching,
 }
 FIRST_SEED = 1040
 """Lower seeds have none, so that the tests which name them stay short."""

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.kv.changes import Change, ChangeKind, Changes
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.raft.configuration import decode_configuration
@@ -107,6 +109,8 @@ class Ghost:
         """The log of each node's present or last process."""
         self._left: dict[int, Wal] = {}
         """What is on the platters of nodes that are down."""
+        self.changes: dict[tuple[ShardId, int], list[Change]] = {}
+        """What each revision of each shard changed."""
         self._pictures: dict[ReplicaId, Picture] = {}
         self._looks = 0
         self._turn = 0
@@ -216,6 +220,7 @@ class Ghost:
         picture = self._pictures.get(replica.replica_id)
         if replica.machine is not None and (picture is None or picture.machine is not replica.machine):
             self._pictures[replica.replica_id] = Picture(replica.machine)
+            replica.machine.subscribe(partial(self._on_changes, replica.shard))
         if raft.term < seen.term or log.commit < seen.commit:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
         if raft.role is not seen.role or raft.term != seen.term:
@@ -238,6 +243,13 @@ class Ghost:
                 )
         seen.term, seen.role, seen.commit = raft.term, raft.role, log.commit
         seen.last_index, seen.last_term, seen.applied = log.last_index, log.last_term, log.applied
+
+    def _on_changes(self, shard: ShardId, index: Index, changes: Changes) -> None:
+        found: dict[tuple[ShardId, int], list[Change]] = {}
+        for change in changes:
+            if change.kind is not ChangeKind.RETIMED:
+                found.setdefault((shard, change.revision), []).append(change)
+        self.changes |= found
 
     def _on_role(self, replica: Replica, ghost: _GhostLog) -> None:
         raft = replica.raft

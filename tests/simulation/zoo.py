@@ -26,6 +26,8 @@ from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
 from raftcache.kv.sessions import Session, Sessions
 from raftcache.node import reads as node_reads
+from raftcache.node import watches
+from raftcache.node.feed import Feed
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.reads import Reads
 from raftcache.node.replica import Replica
@@ -33,6 +35,7 @@ from raftcache.node.requests import Requests
 from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
 from raftcache.node.timekeeping import Poll, Timekeeping
+from raftcache.node.watcher import Cursor, Events
 from raftcache.raft import configuration, core
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft
@@ -378,6 +381,34 @@ def expired_by_estimate(patch: Patches) -> None:
 @_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated")
 def renewal_not_logged(patch: Patches) -> None:
     patch.set(node_reads, "needs_renewal", lambda entry: False)
+
+
+# --- Watch --------------------------------------------------------------------------------------------------------------
+
+
+@_bug("events for a watcher without room are dropped", "etcd #17529: a starved stream loses events")
+def slow_watcher_skipped(patch: Patches) -> None:
+    def tell(self: Feed, cursor: Cursor, events: Events, through: int) -> None:
+        if cursor.watcher.sink.has_room():
+            original(self, cursor, events, through)
+
+    original = patch.set(Feed, "_tell", tell)
+
+
+@_bug("a watcher that comes back goes on from now", "Redis: keyspace notifications are lost between connections")
+def watch_resumes_from_now(patch: Patches) -> None:
+    patch.set(watches, "Cursor", lambda *given, from_now: Cursor(*given, from_now=True))
+
+
+@_bug("a watcher begins at the revision of the nearest replica", "a follower that lags reports old writes as news")
+def now_of_a_follower(patch: Patches) -> None:
+    def confirm(self: watches.Watches, feed: Feed, cursors: list[Cursor], reply: Any) -> Any:
+        replica = self._places.local(feed.shard)
+        if replica is not None and replica.machine is not None and all(cursor.from_now for cursor in cursors):
+            reply.result.revision = replica.machine.revision
+        return original(self, feed, cursors, reply)
+
+    original = patch.set(watches.Watches, "_confirm", confirm)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from faults.checkers.sessions import check_sessions
 from faults.checkers.sets import check_set
 from faults.checkers.stale import check_stale_reads
 from faults.checkers.verdict import Budget, Verdict
+from faults.checkers.watch import check_watch
 from faults.checkers.witness import check_index_order, check_witness
 from faults.history import Op
 
@@ -37,6 +38,8 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
         verdicts.append(check_index_order(history))
     if any(op.op == "write_ttl" for op in history):
         return [*verdicts, check_expiry(history)]
+    if any(op.op == "write_pair" for op in history):
+        return [*verdicts, check_watch(history)]
     claimed = any(op.ok and (op.index is not None or op.revision is not None) for op in history)
     things = things_of(history)
     if claimed and set(things.values()) - {"set"}:

@@ -10,6 +10,7 @@ from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
 from faults.workloads.registers import Registers, Sessions, StaleReads
 from faults.workloads.sets import Sets
+from faults.workloads.watching import Watching
 from faults.workloads.workload import Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
@@ -21,4 +22,5 @@ WORKLOADS: dict[str, type[Workload]] = {
     "stale": StaleReads,
     "sessions": Sessions,
     "ttl": Expiring,
+    "watch": Watching,
 }

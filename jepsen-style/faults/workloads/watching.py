@@ -1,0 +1,64 @@
+"""Transactions that write two keys, and watches of all of them. A client's next watch resumes its last, on any node."""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from faults.checkers import Verdict
+from faults.checkers.watch import HALVES, check_watch
+from faults.checkers.witness import check_index_order
+from faults.clients import Client, Outcome, Wanted
+from faults.history import Json, Op
+from faults.workloads.workload import Workload, pause_unless, until_answered
+from raftcache.kv.position import Position
+from raftcache.kv.slots import slot_of
+from raftcache.v1 import kv_pb2, watch_pb2
+
+OBJECTS = [f"w{number}" for number in range(6)]
+WATCH_SHARE = 0.02
+"""Of the steps. A watch lasts as long as a hundred writes."""
+FROM_NOW_SHARE = 0.15
+
+
+class Watching(Workload):
+    """See the module."""
+
+    async def step(self, client: Client) -> None:
+        if client.dice.random() < WATCH_SHARE:
+            await pause_unless(await self.read(client, "{w"))
+            return
+        key, value, request = self.dice.choice(OBJECTS), self.fresh(), kv_pb2.TransactionRequest()
+        for half in HALVES:
+            request.then.add(put=kv_pb2.PutRequest(key=f"{{{key}}}{half}".encode(), value=b"%d" % value))
+        wanted = Wanted("write_pair", key, value)
+        await pause_unless(await client.attempt(wanted, "Transaction", request, lambda response: None))
+
+    async def read(self, client: Client, key: str) -> Outcome:
+        def result_of(response: watch_pb2.WatchResponse) -> Json:
+            if not response.position:
+                return None
+            client.memory["position"] = response.position
+            if response.error.reason == "COMPACTED":
+                return None
+            events: list[Json] = [
+                [*event.key.decode()[1:].split("}"), event.revision, int(event.entry.value)]
+                for event in response.events
+            ]
+            return {"position": _revisions(response.position), "events": events, "at_ns": time.monotonic_ns()}
+
+        position = "" if client.dice.random() < FROM_NOW_SHARE else client.memory.get("position", "")
+        create = watch_pb2.WatchCreate(prefix=key.encode(), position=position, progress_ms=200)
+        wanted = Wanted("watch", key, _revisions(position) if position else None)
+        return await client.listen(wanted, "Watch", watch_pb2.WatchRequest(create=create), result_of)
+
+    async def finish(self, client: Client) -> None:
+        await until_answered(partial(self.read, client, "{w"))
+
+    def check(self, history: Sequence[Op]) -> list[Verdict]:
+        return [check_watch(history), check_index_order(history)]
+
+
+def _revisions(position: str) -> dict[str, int]:
+    """How far it has come for each object."""
+    spans = Position.decode(position).spans
+    return {key: revision for key in OBJECTS for lo, hi, revision in spans if lo <= slot_of(key.encode()) < hi}
