@@ -165,6 +165,11 @@ def expiry_of(record: bytes) -> int:
     return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] else 0
 
 
+def lease_of(record: bytes) -> int:
+    """The lease of a verified record's key; 0: none."""
+    return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] else 0
+
+
 def namespace_of(record_key: bytes) -> int:
     """The inverse of `data_prefix`."""
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])
