@@ -106,6 +106,7 @@ class Lease(Generic[Signal]):
         self.id = (yield from self._ask(request, once=True)).lease
         if self._due_in() <= 0:
             yield from self._renew(None)
+        self.ensure()
 
     def keeping(self) -> Flow[None]:
         """Beside the block, until the lease is lost. No step of it lasts beyond that moment."""
@@ -139,10 +140,10 @@ class Lease(Generic[Signal]):
         return ask(self._core, request, slot_of(self._key), timeout, once=once)
 
     def _left(self) -> float:
-        return self._renewed_at + TRUSTED * self._ttl_ms / 1000 - self._now()
+        return round(self._renewed_at + TRUSTED * self._ttl_ms / 1000 - self._now(), 4)
 
     def _due_in(self) -> float:
-        return self._renewed_at + self._period - self._now()
+        return round(self._renewed_at + self._period - self._now(), 4)
 
     def _now(self) -> float:
         return self._core.clock.monotonic_ns() / NS_PER_SECOND
@@ -182,7 +183,7 @@ class Lock(Lease[Signal]):
                 if self.id and self._due_in() <= 0:
                     yield from self._renew(None)
                 if self.token:
-                    return
+                    break
                 if self._now() >= give_up_at:
                     raise LockHeld(f"somebody else holds the lock {self._key!r}", holder=holder_of(answer))
                 if self.id:
@@ -191,10 +192,14 @@ class Lock(Lease[Signal]):
                     yield Pause(max(0.0, min(WAIT_SECONDS_MAX, give_up_at - self._now())))
                     answer = yield from self._claim()
             except LeaseExpired:
-                self.id = self.token = 0
+                if self.token:
+                    self._lost.set()
+                    break
+                self.id = 0
             except (DeadlineExceeded, AmbiguousResult):
                 if self._now() >= give_up_at:
                     raise
+        self.ensure()
 
     def _claim(self) -> Flow[Any]:
         self._renewed_at = self._now()
