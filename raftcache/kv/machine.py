@@ -242,6 +242,11 @@ class Machine:
         """Keys in the shard, of all namespaces."""
         return self._keys.hashes.record_count()
 
+    def keys_in(self, namespace: int) -> int:
+        """The same of one namespace."""
+        used = self._keys.usage.get(namespace)
+        return 0 if used is None else used.keys
+
     @property
     def state_hash(self) -> int:
         """The state hash, 128 bits. Sums over the slots that hold records: for comparisons, not for every entry."""

@@ -2,6 +2,8 @@
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import NO_REPLICA
+from raftcache.kv.leases import LEASES, LOCKS
+from raftcache.node.engine import Engine
 from raftcache.node.host import Host
 from raftcache.node.replica import Replica
 from raftcache.node.status import ROLE_NAMES
@@ -28,6 +30,9 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
         watchers_too_slow=engine.watches.too_slow,
         watchers_compacted=engine.watches.compacted,
         watch_history_bytes=engine.watches.histories.held_bytes,
+        leases=_keys_led(engine, LEASES),
+        locks=_keys_led(engine, LOCKS),
+        lock_waits=len(engine.router.lock_waits),
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
     )
@@ -87,3 +92,7 @@ def _peers(network: PeerNetwork) -> list[PeerSample]:
         )
         for status in network.status()
     ]
+
+
+def _keys_led(engine: Engine, namespace: int) -> int:
+    return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.leads)

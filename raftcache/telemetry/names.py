@@ -289,6 +289,11 @@ RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations
 RPC_FORWARDED = _total("raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard.")
 RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 
+# Leases and locks.
+LEASES = _gauge("raftcache_leases", "Leases in the shards that this node leads, claims to locks included.")
+LOCKS = _gauge("raftcache_locks", "Locks that are held in the shards that this node leads.")
+LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
+
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
 WATCHERS_TOO_SLOW = _total("raftcache_watchers_too_slow_total", "Watchers ended because they read nothing for 10 s.")

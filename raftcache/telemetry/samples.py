@@ -69,6 +69,9 @@ class NodeSample:
     wal_bytes: int = 0
     in_flight_requests: int = 0
     in_flight_bytes: int = 0
+    leases: int = 0
+    locks: int = 0
+    lock_waits: int = 0
     forwarded: int = 0
     overloaded: int = 0
     watchers: int = 0

@@ -31,6 +31,7 @@ PAGES = (
     "docs/using/recipes.md",
     "docs/using/expiry.md",
     "docs/using/watch.md",
+    "docs/using/locks.md",
     "docs/operating/install.md",
     "docs/operating/nodes.md",
 )

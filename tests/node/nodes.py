@@ -23,8 +23,8 @@ from typing import NoReturn, TypeVar
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
-from raftcache.kv.limits import KvLimits
-from raftcache.kv.operations import Get, Operation, Put, SessionStamp
+from raftcache.kv.limits import CEILINGS, KvLimits
+from raftcache.kv.operations import Get, LeaseOperation, Operation, Put, SessionStamp
 from raftcache.kv.slots import slot_of
 from raftcache.node.administration import Administrator
 from raftcache.node.api import Consistency, Reply, Request
@@ -598,6 +598,8 @@ class Nodes:
         """Submits one request at `node`."""
         key = getattr(operation, "key", None)
         slot = slot_of(key) if key is not None and shard is None else Slot(-1)
+        if isinstance(operation, LeaseOperation):
+            slot = operation.check(CEILINGS)
         deadline_ns = node.clock.monotonic_ns() + timeout_ns
         request = Request(
             object(),

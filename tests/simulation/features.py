@@ -6,12 +6,15 @@ from dataclasses import replace
 from raftcache.feature_level import NEWEST
 from tests.simulation.expiring import Expiring
 from tests.simulation.feature import Feature
+from tests.simulation.leasing import Leasing, Locking
 from tests.simulation.plan import Plan, draw_plan
 from tests.simulation.watching import Watching
 
 FEATURES: dict[str, type[Feature]] = {
     "ttl": Expiring,
     "watch": Watching,
+    "lease": Leasing,
+    "lock": Locking,
 }
 FIRST_SEED = 1040
 """Lower seeds have none, so that the tests which name them stay short."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
-from raftcache.kv import sessions
+from raftcache.kv import leases, sessions
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
@@ -359,6 +359,31 @@ def learner_confirms_reads(patch: Patches) -> None:
                 self._answer_read(read.origin, read.context, done.index)
 
     patch.set(Raft, "_confirm_reads", confirm_reads)
+
+
+# --- Leases and locks ---------------------------------------------------------------------------------------------------
+
+
+@_bug("a keep-alive is acknowledged, and not stored", "etcd: keep-alives live in the leader's memory")
+def keep_alive_not_stored(patch: Patches) -> None:
+    def retime(self: KeyTable, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+        if namespace != leases.LEASES:
+            original(self, key, namespace, lifetime)
+
+    original = patch.set(KeyTable, "retime", retime)
+
+
+@_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round")
+def newest_claim_holds(patch: Patches) -> None:
+    def queue(table: KeyTable, name: bytes) -> list[int]:
+        return [lease for lease in reversed(leases.claims(table, name)) if leases.lives(table, lease)]
+
+    patch.set(leases, "queue", queue)
+
+
+@_bug("a slot forgets the tokens that it has seen", "Jepsen on etcd 3.4.3: locks without fencing lose updates")
+def fence_not_raised(patch: Patches) -> None:
+    patch.set(leases, "raise_fence", lambda table, key, token: None)
 
 
 # --- Expiry -------------------------------------------------------------------------------------------------------------

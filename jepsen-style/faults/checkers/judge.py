@@ -8,6 +8,7 @@ from faults.checkers.calls import by_key
 from faults.checkers.counter import check_counter
 from faults.checkers.expiry import check_expiry
 from faults.checkers.form import check_form
+from faults.checkers.leases import check_leases, check_locks
 from faults.checkers.objects import check_list, check_register
 from faults.checkers.sessions import check_sessions
 from faults.checkers.sets import check_set
@@ -40,6 +41,10 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
         return [*verdicts, check_expiry(history)]
     if any(op.op == "write_pair" for op in history):
         return [*verdicts, check_watch(history)]
+    if any(op.op == "grant" for op in history):
+        return [*verdicts, check_leases(history)]
+    if any(op.op == "lock" for op in history):
+        return [*verdicts, check_locks(history)]
     claimed = any(op.ok and (op.index is not None or op.revision is not None) for op in history)
     things = things_of(history)
     if claimed and set(things.values()) - {"set"}:

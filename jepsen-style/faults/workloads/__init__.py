@@ -6,6 +6,7 @@ A workload is one class: `step` is one thing that one client does, `finish` read
 
 from faults.workloads.bank import Bank
 from faults.workloads.expiring import Expiring
+from faults.workloads.leases import Leases, Locks
 from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
 from faults.workloads.registers import Registers, Sessions, StaleReads
@@ -23,4 +24,6 @@ WORKLOADS: dict[str, type[Workload]] = {
     "sessions": Sessions,
     "ttl": Expiring,
     "watch": Watching,
+    "lease": Leases,
+    "lock": Locks,
 }
