@@ -9,7 +9,7 @@ Rules of this file:
 Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -83,8 +83,8 @@ class KeyTable:
         """During a read: how far shard time has gone on since `clock_ms`, by the reader's estimate. 0 during an apply."""
         self.hid_early = False
         """Whether that read has missed a key which is expired by the estimate only."""
-        self.on_lock: Callable[[bytes], None] | None = None
-        """Is told the name of each lock whose queue changes, in the middle of the entry."""
+        self.changed_locks: dict[bytes, None] = {}
+        """Names of the locks whose queues have changed. The machine's owner clears it."""
         self.owned = _ALL_SLOTS
         """One byte per slot: 1 where the shard owns it."""
         self.has_foreign = False

@@ -221,8 +221,7 @@ def _store_claims(table: "KeyTable", name: bytes, leases: list[int]) -> None:
         table.note(name, LOCKS, pack(f">{len(leases)}Q", *leases))
     else:
         table.discard(name, LOCKS, ChangeKind.DELETED)
-    if table.on_lock is not None:
-        table.on_lock(name)
+    table.changed_locks[name] = None
 
 
 def pass_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes:

@@ -23,7 +23,7 @@ Invariants, checked by `verify`: record counts and hashes per slot are those of 
 with each entry; `revision` rises by 1 with each command that changed a key; `clock_ms` never falls.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftcache.errors import (
@@ -362,9 +362,10 @@ class Machine:
         self._configuration_touched = True
         self._end(index, term)
 
-    def tell_of_locks(self, on_lock: Callable[[bytes], None]) -> None:
-        """From now on `on_lock` gets the name of each lock whose queue changes. It must not touch the machine."""
-        self._keys.on_lock = on_lock
+    @property
+    def changed_locks(self) -> dict[bytes, None]:
+        """Names of the locks whose queues have changed since the owner last cleared this."""
+        return self._keys.changed_locks
 
     def subscribe(self, subscriber: Subscriber) -> None:
         """From the next entry on, `subscriber` is told what each entry changed: see `changes.py`."""

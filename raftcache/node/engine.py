@@ -326,6 +326,7 @@ class Engine:
             if ready is not None and ready.committed:
                 self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - before)
                 self.upkeep.applied(replica, unstored_bytes)
+                self.router.lock_waits.applied(replica)
                 if replica.shard == CATALOG_SHARD:
                     self.shared_directory.on_applied(replica)
                 if replica.raft.log.can_apply():

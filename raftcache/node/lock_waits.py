@@ -16,6 +16,7 @@ from raftcache.kv.slots import slot_of
 from raftcache.node.agenda import Agenda
 from raftcache.node.api import Request
 from raftcache.node.places import Places
+from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 
 WAIT_MS_MAX: Final = 1000
@@ -61,14 +62,22 @@ class LockWaits:
         replica = self._places.local(self._places.owner(request.slot))
         if replica is not None and replica.machine is not None:
             waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * MS, (request.deadline_ns - now_ns) // 2)
-            replica.machine.tell_of_locks(self._on_lock)
-            self._on_lock(observe.name)
-
-    def _on_lock(self, name: bytes) -> None:
-        replica = self._places.local(self._places.owner(slot_of(name)))
-        if name in self._waiting and replica is not None:
-            self.unseen.setdefault(replica.shard, {})[name] = None
+            self.unseen.setdefault(replica.shard, {})[observe.name] = None
             self._agenda.touch(replica)
+
+    def applied(self, replica: Replica) -> None:
+        """The replica has applied entries. Raises: as `look`."""
+        machine = replica.machine
+        if machine is not None and machine.changed_locks:
+            self.unseen.setdefault(replica.shard, {}).update(
+                {name: None for name in machine.changed_locks if name in self._waiting}
+            )
+            machine.changed_locks.clear()
+            self.look(machine)
+            if replica.leads:
+                # Waiters at followers would else hear of it with the next heartbeat.
+                replica.raft.push_commit()
+                self._agenda.touch(replica)
 
     def look(self, machine: Machine) -> None:
         """Ends the waits for which this state has news. Raises: `Corruption`, `StateLost`."""

@@ -521,6 +521,11 @@ class Raft:
         else:
             self._become_candidate(transfer=False)
 
+    def push_commit(self) -> None:
+        """A leader tells its followers the commit index with the next `Ready`, as `push_commits` does for every commit."""
+        assert self.role is Role.LEADER, f"replica {self.id} pushes a commit as {self.role}"
+        self._replicate_due = True
+
     def transfer_leadership(self, to: ReplicaId) -> None:
         """Thesis §3.10: hands leadership to the voter `to` as soon as its log is complete. Proposals are refused until it
         takes over or one election timeout has passed. A second call supersedes the first; to oneself means to stay.

@@ -6,6 +6,7 @@ import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import pytest
 from click.testing import CliRunner, Result
@@ -59,6 +60,16 @@ def test_a_lease_needs_a_ttl_in_range(client: Client, name: str, ttl: float) -> 
     for ask in (client.grant_lease, client.lease, client.lock):
         with pytest.raises(InvalidRequest, match="ttl"):
             ask(name, ttl=ttl)
+
+
+def test_a_watcher_sees_the_keys_of_a_lease_and_nothing_of_its_lock(client: Client, name: str) -> None:
+    """They go at one revision."""
+    with client.watch(prefix=name) as watch:
+        with client.lock(name, ttl=LONG) as lock:
+            client.txn(then=[ops.put(name + each, b"", lease=lock) for each in "ab"], guard=lock.guard)
+        events = list(islice(watch, 4))
+    assert ["put", "put", "delete", "delete"] == [event.kind for event in events]
+    assert events[2].revision == events[3].revision
 
 
 def test_threads_take_turns(client: Client, name: str) -> None:

@@ -12,11 +12,13 @@ from raftcache.feature_level import CACHE
 from raftcache.kv.changes import Change, ChangeKind
 from raftcache.kv.codec import decode_operation, decode_result, encode_operation, encode_result
 from raftcache.kv.leases import FENCE_TTL_MS, LEASE_KEYS_MAX, LEASES, LOCK_CLAIMS_MAX, tag_of, token_of
+from raftcache.kv.namespaces import Eviction, Namespace, Share
 from raftcache.kv.operations import (
     CompareAndSwap,
     Condition,
     ConditionKind,
     Delete,
+    Evict,
     Expire,
     Failure,
     Get,
@@ -239,6 +241,23 @@ def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
     shard.pass_time(11)
     shard.sweep()
     assert 1 == shard.machine.record_count
+
+
+def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
+    """In a namespace beyond its share. A lease may have keys in several, also in one that is dropped."""
+    shard, cache = LeasingShard(), Namespace(16, "cache", keys_max=9, eviction=Eviction.LRU, default_ttl_ms=5)
+    shard.allot(Share(cache, keys_max=9))
+    lease = shard.ask(Lock(b"t", 100)).claim
+    shard.run(Put(b"t", b"", lease=lease), Put(b"t", b"", lease=lease, namespace=16), Put(b"u", b"", namespace=16))
+    shard.allot(Share(cache, keys_max=0))
+    shard.ask(Evict(TERM, [b"t", b"u"], 16, shard.machine.revision))
+    shard.pass_time(50)
+    assert (1, [b"t", b"t"]) == (shard.machine.keys_in(16), shard.ask(GetLease(lease)).keys)
+    shard.allot()
+    assert [b"t"] == shard.ask(GetLease(lease)).keys
+    shard.ask(RevokeLease(lease))
+    assert 0 == shard.machine.record_count
+    shard.assert_verified()
 
 
 def test_the_queue_of_a_lock_is_bounded() -> None:

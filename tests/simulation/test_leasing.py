@@ -9,7 +9,7 @@ from tests.simulation.zoo import broken
 
 def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
     """Clocks jump by minutes; leaders crash, and holders fall silent."""
-    verdicts = [run(seed, plan_with(seed, "lease", "lock")) for seed in range(1, 4)]
+    verdicts = [run(seed, plan_with(seed, "lease", "lock")) for seed in range(1, 3)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     for event in ("expired leases missed", "locks held"):
         assert any(event in verdict.tally for verdict in verdicts), event

@@ -145,7 +145,11 @@ class GetLease(_ById):
         if not leases.lives(table, self.lease):
             return LeaseResult(table.revision, 0, 0, 0, [])
         terms, left_ms = leases.living(table, self.lease)
-        keys = [key for namespace, key in leases.members(table, self.lease) if not table.is_expired(key, namespace)]
+        keys = [
+            key
+            for namespace, key in leases.members(table, self.lease)
+            if namespace in table.namespaces.shares and not table.is_expired(key, namespace)
+        ]
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys)
 
     @staticmethod
