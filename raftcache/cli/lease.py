@@ -42,17 +42,15 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
     """
     with reported(writes=True), open_client(target) as client:
         number = client.grant_lease(key, ttl)
-    if output == JSON:
-        write_json("lease-grant", {"lease": str(number)})
-    else:
-        click.echo(number)
+    _done("lease-grant", number, output, str(number))
 
 
 @lease.command("keep-alive")
 @lease_argument
 @click.option("--once", is_flag=True, help="Renew it once, and end.")
 @target_options
-def keep_alive(number: int, once: bool, target: Target) -> None:
+@output_option
+def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
     """Renew a lease until interrupted. Exit code 3: it is gone.
 
     \b
@@ -63,12 +61,12 @@ def keep_alive(number: int, once: bool, target: Target) -> None:
     from raftcache.client.leases import RENEWALS_PER_TTL
 
     with reported(writes=True), open_client(target) as client:
-        pause = client.keep_alive(number) / RENEWALS_PER_TTL
+        ttl = client.keep_alive(number)
+        _done("lease-keep-alive", number, output)
         while not once:
-            time.sleep(pause)
-            pause = 0
             with suppress(AmbiguousResult, DeadlineExceeded):
-                pause = client.keep_alive(number) / RENEWALS_PER_TTL
+                client.keep_alive(number)
+                time.sleep(ttl / RENEWALS_PER_TTL)
 
 
 @lease.command()
@@ -95,7 +93,8 @@ def show(number: int, target: Target, output: str) -> None:
 @lease.command()
 @lease_argument
 @target_options
-def revoke(number: int, target: Target) -> None:
+@output_option
+def revoke(number: int, target: Target, output: str) -> None:
     """End a lease, and delete its keys. Exit code 3: it was gone.
 
     \b
@@ -104,6 +103,14 @@ def revoke(number: int, target: Target) -> None:
     with reported(writes=True), open_client(target) as client:
         if not client.revoke_lease(number):
             raise _gone(number)
+    _done("lease-revoke", number, output)
+
+
+def _done(name: str, number: int, output: str, text: str = "ok") -> None:
+    if output == JSON:
+        write_json(name, {"lease": str(number)})
+    else:
+        click.echo(text)
 
 
 def _gone(number: int) -> Failure:

@@ -16,7 +16,7 @@ import click
 from raftcache.cli.exits import Exit, Failure
 from raftcache.cli.failures import reported
 from raftcache.cli.options import Target, duration, target_options
-from raftcache.cli.output import printable
+from raftcache.cli.output import JSON, bytes_document, output_option, printable, write_json
 
 if TYPE_CHECKING:
     from raftcache.client.leases import Lock
@@ -43,7 +43,10 @@ SIGNALLED = 128
 @click.option("--wait", type=duration, metavar="DURATION", help="Give up after so long; by default never.")
 @click.option("--no-wait", is_flag=True, help="Give up if the lock is held.")
 @target_options
-def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target) -> None:
+@output_option
+def lock(
+    name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target, output: str
+) -> None:
     """Run a program under a lock. Without a program, show who holds it.
 
     The program gets the fencing token as RAFTCACHE_LOCK_TOKEN, and RAFTCACHE_GUARD for `put --guard`. If the lock is lost it gets
@@ -65,10 +68,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, no
         Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
     ):
         if not command:
-            holder = client.lock_holder(name)
-            if holder is None:
-                raise Failure(f"nobody holds the lock {name}", code=Exit.NOT_FOUND)
-            click.echo(_described(holder))
+            _show(name, client.lock_holder(name), output)
             return
         try:
             with client.lock(
@@ -81,6 +81,16 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, no
         except LockLost as error:
             raise Failure(f"the lock {name} was lost; {command[0]} may not have finished", code=Exit.UNKNOWN) from error
     click.get_current_context().exit(code if code >= 0 else SIGNALLED - code)
+
+
+def _show(name: str, holder: "Holder | None", output: str) -> None:
+    if holder is None:
+        raise Failure(f"nobody holds the lock {name}", code=Exit.NOT_FOUND)
+    if output == JSON:
+        numbers = {"token": str(holder.token), "lease": str(holder.lease)}
+        write_json("lock", {"value": bytes_document(holder.value), **numbers, "waiting": holder.waiting})
+    else:
+        click.echo(_described(holder))
 
 
 def _described(holder: "Holder") -> str:

@@ -172,6 +172,7 @@ def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str
     assert Exit.USAGE == typed(cluster, "lock", name, "--", "no-such-program").exit_code
     assert Exit.NOT_FOUND == typed(cluster, "lock", name).exit_code
     with client.lock(name, ttl=LONG) as lock:
+        assert str(lock.token) == json.loads(typed(cluster, "lock", name, "-o", "json").output)["token"]
         assert Exit.PRECONDITION == typed(cluster, "lock", name, "--no-wait", "--", "true").exit_code
         for expected, token in ((Exit.OK, lock.token), (Exit.PRECONDITION, lock.token - 1)):
             assert expected == typed(cluster, "put", name, "v", "--guard", f"{name}:{token}").exit_code
