@@ -4,8 +4,6 @@ A key may be a `str`: it is sent as UTF-8. A value may not: which encoding a rea
 of any kind are taken for both.
 """
 
-import hashlib
-
 from raftcache.errors import InvalidRequest
 
 NAME_BYTES_MAX = 200
@@ -59,6 +57,8 @@ def shortened(name: str) -> bytes:
     data = encode_key(name)
     if len(data) < NAME_BYTES_MAX:
         return data
+    import hashlib  # Here: it loads OpenSSL, which a command of one key does without.
+
     digest = hashlib.sha256(data).hexdigest().encode()
     return data[: NAME_BYTES_MAX - len(digest)] + digest
 
