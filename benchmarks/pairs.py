@@ -23,6 +23,7 @@ from benchmarks.messages import framed
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.systems import BATCH, CALL_SECONDS, GET, PUT, SHARD, Raftcache, raftcache_cluster
 from benchmarks.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, random_requests, unary
+from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2, types_pb2
 
 TURN_SECONDS = 0.5
@@ -117,11 +118,15 @@ def variants(system: Raftcache, count: int) -> None:
     compare("put of a batch; under a session, CPU us", count, plain, stamped)
     puts = [partial(cpu_us, system, PUT, _puts(first, ttl_ms), 64) for first, ttl_ms in ((0, None), (KEYS, 3_600_000))]
     compare("put at 64; with a TTL, CPU us", count, *puts)
+    create = admin_pb2.CreateNamespaceRequest(name="limited", settings=admin_pb2.NamespaceSettings(bytes_max=1 << 40))
+    system.cluster.admin(system.leader_node()).CreateNamespace(create, timeout=CALL_SECONDS)
+    named = partial(cpu_us, system, PUT, _puts(0, None, create.name), 64)
+    compare("put at 64; in a namespace with a quota, CPU us", count, puts[0], named)
 
 
-def _puts(first: int, ttl_ms: int | None) -> Requests:
+def _puts(first: int, ttl_ms: int | None, namespace: str = "") -> Requests:
     keys = random.Random(SEED).sample(keys_of(KEYS // 5, first), KEYS // 5)
-    puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms) for key in keys]
+    puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms, namespace=namespace) for key in keys]
     return itertools.cycle([(0, framed(put.SerializeToString())) for put in puts])
 
 

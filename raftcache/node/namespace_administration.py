@@ -38,25 +38,26 @@ class NamespaceAdministrator:
     async def create(self, name: str, settings: NamespaceChange) -> str:
         """Raises: as `NamespaceList.with_new`."""
         listed = await self._update(lambda old: old.with_new(name, settings))
-        return f"namespace {name} is created{await self._spread(listed)}"
+        return await self._when_spread(listed, f"namespace {name} is created")
 
     async def change(self, name: str, change: NamespaceChange) -> str:
         """Raises: as `NamespaceList.with_changed`."""
         listed = await self._update(lambda old: old.with_changed(name, change))
-        namespace, (_, reports) = listed.named(name), await self._survey(leaders=True)
+        namespace = listed.named(name)
+        _, reports = await self._survey(leaders=True)
         shares, excess = self._info(namespace, reports).shares, ""
         size, keys = sum([share.used_bytes for share in shares]), sum([share.keys for share in shares])
         if size > namespace.bytes_max or keys > namespace.keys_max:
             outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
             excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
-        return f"namespace {name} is changed{excess}{await self._spread(listed)}"
+        return await self._when_spread(listed, f"namespace {name} is changed{excess}")
 
     async def drop(self, name: str) -> str:
         """Raises: as `NamespaceList.without`."""
         namespace = (await self._update(lambda old: old)).by_name.get(name)
         listed = await self._update(lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
-        return f"namespace {name} {outcome}{await self._spread(listed)}"
+        return await self._when_spread(listed, f"namespace {name} {outcome}")
 
     async def describe(self, name: str) -> list[NamespaceInfo]:
         """One namespace, or all without a name, by this node's directory. Raises: `NamespaceNotFound`."""
@@ -78,16 +79,16 @@ class NamespaceAdministrator:
         updated: Directory = await outcome_of(partial(self._host.running().shared_directory.update, transform))
         return updated.namespaces
 
-    async def _spread(self, listed: NamespaceList) -> str:
-        """Waits for nodes and shards to have the list. Returns what is to be added to the answer."""
+    async def _when_spread(self, listed: NamespaceList, answer: str) -> str:
+        """The answer, once nodes and shards have the list."""
         give_up_ns = self._host.clock.monotonic_ns() + SPREAD_TIMEOUT_NS
         while True:
             epoch, reports = await self._survey(leaders=True)
             behind = self._shards() - {report.shard for report in reports if report.allotment.epoch >= listed.epoch}
             if not behind and epoch >= listed.epoch:
-                return ""
+                return answer
             if self._host.clock.monotonic_ns() >= give_up_ns:
-                return "; some shards or nodes do not know it yet, and will follow: see `raftcache status`"
+                return f"{answer}; some shards or nodes do not know it yet, and will follow: see `raftcache status`"
             await asyncio.sleep(POLL_SECONDS)
 
     async def _survey(self, *, leaders: bool) -> tuple[int, list[Report]]:

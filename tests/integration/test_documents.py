@@ -28,6 +28,7 @@ PAGES = (
     "docs/using/python.md",
     "docs/using/caching.md",
     "docs/using/ranges.md",
+    "docs/using/namespaces.md",
     "docs/using/recipes.md",
     "docs/using/expiry.md",
     "docs/using/watch.md",

@@ -8,9 +8,11 @@ from tests.simulation.expiring import Expiring
 from tests.simulation.feature import Feature
 from tests.simulation.leasing import Leasing, Locking
 from tests.simulation.plan import Plan, draw_plan
+from tests.simulation.quotas import Quotas
 from tests.simulation.watching import Watching
 
 FEATURES: dict[str, type[Feature]] = {
+    "quota": Quotas,
     "ttl": Expiring,
     "watch": Watching,
     "lease": Leasing,

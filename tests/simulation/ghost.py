@@ -15,6 +15,7 @@ Caveat: what is compared between logs is the term and checksum of entries; equal
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.kv.changes import Change, ChangeKind, Changes
+from raftcache.kv.machine import Machine
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.raft.configuration import decode_configuration
@@ -117,6 +119,8 @@ class Ghost:
         """The node whose platter is read next, while it runs."""
         self.clocks_ms: dict[ShardId, int] = {}
         """The latest shard time that any replica has applied."""
+        self.on_applied: list[Callable[[Machine], None]] = []
+        """Called after each event in which a replica has applied entries."""
         self.tally: dict[str, int] = {}
         """How often what happened: events of engines, faults, checks."""
 
@@ -236,6 +240,8 @@ class Ghost:
         if machine is not None and log.applied != seen.applied and machine.applied_index == log.applied:
             # Raft §5.4.3, State Machine Safety: at an equal index equal states.
             self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
+            for check in self.on_applied:
+                check(machine)
             state = (machine.state_hash, machine.revision, machine.clock_ms, machine.session_count)
             if ghost.states.setdefault(log.applied, state) != state:
                 self._fail(

@@ -25,8 +25,8 @@ from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
 from raftcache.kv.sessions import Session, Sessions
+from raftcache.node import allotting, shares, watches
 from raftcache.node import reads as node_reads
-from raftcache.node import watches
 from raftcache.node.feed import Feed
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.reads import Reads
@@ -610,6 +610,11 @@ def truncated_configuration_stays(patch: Patches) -> None:
         return []
 
     patch.set(Raft, "_drop_known", drop_known)
+
+
+@_bug("a shard borrows room before its lender has given it up", "shares add up to the limit at most")
+def share_lent_twice(patch: Patches) -> None:
+    patch.set(allotting, "next_shares", shares.ideal_shares)
 
 
 # --- Identity ---------------------------------------------------------------------------------------------------------

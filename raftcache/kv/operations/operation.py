@@ -3,7 +3,7 @@
 Rules of this file:
 - an operation is plain data, a dataclass; `None` means absent, `b""` is a legal value, an empty key is illegal;
 - ranges are half-open `[lo, hi)`; `hi=None` means to the end;
-- times are milliseconds; 0 = none. `lease` and `namespace` are reserved: formats carry them, `check` refuses them.
+- times are milliseconds; 0 = none.
 """
 
 from collections.abc import Sequence
