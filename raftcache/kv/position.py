@@ -1,6 +1,6 @@
 """How far a watcher has come: for each range of slots, the revision up to which it has seen every change.
 
-    version u8 | cluster u64 | spans: lo u16, hi u16, revision u64        big-endian, as URL-safe base64
+    version u8 | cluster u64 | namespace u32 | spans: lo u16, hi u16, revision u64        big-endian, as URL-safe base64
 
 It names no shard and no node. So it holds on every node, and for whichever shard continues a slot's revisions.
 """
@@ -14,7 +14,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.kv.slots import SLOT_COUNT
 
 _VERSION: Final = 1
-_HEAD: Final = struct.Struct(">BQ")
+_HEAD: Final = struct.Struct(">BQI")
 _SPAN: Final = struct.Struct(">HHQ")
 
 Span = tuple[int, int, int]
@@ -29,18 +29,20 @@ class Position:
     cluster: int
     spans: list[Span]
     """Invariant: they do not overlap."""
+    namespace: int = 0
+    """Its number: a watcher must notice that a namespace was dropped and created again while it was away."""
 
     def encode(self) -> str:
         """The token that clients keep."""
         spans = b"".join([_SPAN.pack(lo, hi, revision) for lo, hi, revision in self.spans])
-        return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster) + spans).decode()
+        return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster, self.namespace) + spans).decode()
 
     @staticmethod
     def decode(token: str) -> "Position":
         """Raises: `InvalidRequest`."""
         try:
             data = base64.b64decode(token, b"-_", validate=True)
-            version, cluster = _HEAD.unpack_from(data)
+            version, cluster, namespace = _HEAD.unpack_from(data)
             if version != _VERSION or len(data) > _HEAD.size + SLOT_COUNT * _SPAN.size:
                 raise bad_position("is not one that this release gives out")
             spans = sorted([(lo, hi, revision) for lo, hi, revision in _SPAN.iter_unpack(data[_HEAD.size :])])
@@ -51,7 +53,7 @@ class Position:
             if not end <= lo < hi <= SLOT_COUNT:
                 raise bad_position("is damaged")
             end = hi
-        return Position(cluster, spans)
+        return Position(cluster, spans, namespace)
 
     def within(self, ranges: SlotRanges) -> list[Span]:
         """The spans, cut to these slots. Raises: `InvalidRequest` unless they cover all of them."""

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.kv.changes import Change, ChangeKind, Changes
-from raftcache.kv.layout import DEFAULT_NAMESPACE
+from raftcache.kv.layout import DEFAULT_NAMESPACE, FIRST_NAMED
 from raftcache.kv.machine import Machine
 from raftcache.kv.position import SlotRanges
 from raftcache.node.places import Places
@@ -32,7 +32,6 @@ CHUNK_BYTES: Final = 64 << 10
 """What is dropped at once."""
 PAGE_BYTES: Final = 128 << 10
 """A page ends with the revision that fills it: some 300 small changes, which take about a millisecond to encode."""
-FIRST_USER_NAMESPACE: Final = 16
 
 
 @dataclass(slots=True)
@@ -82,10 +81,7 @@ class History:
                 break
             page.through = change.revision
             size += CHANGE_OVERHEAD_BYTES
-            if (
-                change.kind is not ChangeKind.RETIMED
-                and not DEFAULT_NAMESPACE < change.namespace < FIRST_USER_NAMESPACE
-            ):
+            if change.kind is not ChangeKind.RETIMED and not DEFAULT_NAMESPACE < change.namespace < FIRST_NAMED:
                 page.changes.append(change)
                 size += len(change.key) + len(change.old or b"") + len(change.new or b"")
         return page

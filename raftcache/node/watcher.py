@@ -104,7 +104,7 @@ class Watcher:
         if self.unconfirmed:
             return ""
         spans = [(lo, hi, max(start, cursor.reached())) for cursor in self.cursors for lo, hi, start in cursor.spans]
-        return Position(self.cluster, spans).encode()
+        return Position(self.cluster, spans, self.selection.namespace).encode()
 
 
 class Cursor:

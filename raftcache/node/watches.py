@@ -83,6 +83,8 @@ class Watches:
         start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])
         if start.cluster != directory.cluster:
             raise bad_position("comes from another cluster")
+        if position and start.namespace != selection.namespace:
+            raise bad_position("comes from another namespace, or from a dropped one of this name")
         watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
         for shard, ranges in slots.items():
             if shard in self._feeds and self._has_moved(self._feeds[shard]):

@@ -203,6 +203,7 @@ def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
         ({"kinds": [9]}, "kinds"),
         ({"position": "é"}, "damaged"),
         ({"position": Position(77, [(0, SLOT_COUNT, 0), (1, 2, 0)]).encode()}, "damaged"),
+        ({"position": Position(77, [(0, SLOT_COUNT, 0)], 16).encode()}, "another namespace"),
         ({"position": Position(78, [(0, SLOT_COUNT, 0)]).encode()}, "another cluster"),
         ({"position": Position(77, [(0, 1, 0)]).encode()}, "other keys"),
         ({"position": Position(77, [(0, SLOT_COUNT, 5)]).encode()}, "ahead"),

@@ -112,7 +112,7 @@ class Ghost:
         self._left: dict[int, Wal] = {}
         """What is on the platters of nodes that are down."""
         self.changes: dict[tuple[ShardId, int], list[Change]] = {}
-        """What each revision of each shard changed."""
+        """What each revision of each shard changed in the default namespace."""
         self._pictures: dict[ReplicaId, Picture] = {}
         self._looks = 0
         self._turn = 0
@@ -253,7 +253,7 @@ class Ghost:
     def _on_changes(self, shard: ShardId, index: Index, changes: Changes) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
         for change in changes:
-            if change.kind is not ChangeKind.RETIMED:
+            if change.kind is not ChangeKind.RETIMED and not change.namespace:
                 found.setdefault((shard, change.revision), []).append(change)
         self.changes |= found
 

@@ -84,8 +84,8 @@ class Follower:
                 change
                 for shard, revision in reached.items()
                 for passed in range(self.reached[shard] + 1, revision + 1)
-                for change in self.world.ghost.changes[shard, passed]
-                if not change.namespace and lo <= change.key < hi
+                for change in self.world.ghost.changes.get((shard, passed), [])
+                if lo <= change.key < hi
             ]
             if due != told or any(revision < self.reached[shard] for shard, revision in reached.items()):
                 self.world.fail("a watcher missed nothing", f"from {self.reached} to {reached}: {told}, and not {due}")
