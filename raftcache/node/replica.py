@@ -91,7 +91,7 @@ class Replica:
         """Takes the place of an object that was given up: counters never go back while the process lives."""
         self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
-        self.time.witnessed = earlier.time.witnessed
+        self.time.told = earlier.time.told
 
     @property
     def leads(self) -> bool:

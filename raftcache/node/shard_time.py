@@ -28,12 +28,21 @@ class ShardTime:
         """Whose leader's time the estimate continues; 0: unknown."""
         self.log_term = Term(0)
         """Of the last entry that was appended since the start."""
-        self.witnessed = False
-        """Whether a leader has told the time since the start. If not, the estimate lacks the time for which the node was down."""
+        self.told: tuple[int, int] | None = None
+        """The last time that a leader told in its own term, and the monotonic clock then. Old entries and snapshots leave it alone."""
         self.settled_term = Term(0)
         """The last term in which this replica has led, and settled the time with the voters (`timekeeping`)."""
         self.day_offsets_ms = (0, 0)
         """Of a leader: the earliest and the latest time of day, minus the monotonic clock."""
+
+    @property
+    def witnessed(self) -> bool:
+        """Whether a leader has told the time since the start. If not, the estimate lacks the time for which the node was down."""
+        return self.told is not None
+
+    def counted_ms(self, now_ns: int) -> int:
+        """`told`, carried on; 0 without one. Unlike the estimate it may be ahead of the log."""
+        return 0 if self.told is None else self.told[0] + (now_ns - self.told[1]) // MS
 
     def now_ms(self, now_ns: int) -> int:
         """The estimate."""
@@ -51,7 +60,7 @@ class ShardTime:
     def settle(self, time_ms: int, now_ns: int, term: Term) -> None:
         """This replica leads `term`, from `time_ms` on."""
         self.begin(time_ms, now_ns, term)
-        self.settled_term, self.witnessed = term, True
+        self.settled_term, self.told = term, (time_ms, now_ns)
 
     def appended(self, entries: list[Entry], term: Term, now_ns: int) -> None:
         """The replica appends `entries` in `term`, and their time is not one that it has settled."""
@@ -60,7 +69,7 @@ class ShardTime:
             if entry.kind is EntryKind.COMMANDS:
                 time_ms = shard_time_of(entry.data)
                 if entry.term == term:
-                    self.witnessed = True
+                    self.told = time_ms, now_ns
                 elif entry.term == self._base_term:
                     # The last words of a leader that is gone, perhaps for hours. This replica has counted them.
                     passed_ms = self.now_ms(now_ns) - self._base_ms

@@ -1,11 +1,12 @@
 """A new leader settles the shard's time with the voters before it proposes a command, and learns the time of day from them.
 
     some voter has been running since a leader told the time     the most advanced estimate counts (`shard_time`)
+    such voters lag behind the log                               the wall clocks count, as far as one of them has counted too
     none has: all of them were down                              time jumps by what their wall clocks say has passed
 
 Wall clocks decide nothing else but the TTL of a key that is to live until a time of day. Nobody's own counts: the lower median of a
 majority is the *earliest* that it can be, and the upper median the *latest*. An outage lasted from the latest time of the last entry
-to the earliest time now. So a minority of wrong clocks, ahead or behind, expires nothing early.
+to the earliest time now. So wrong clocks expire nothing early, unless they are most of those that answer.
 
 Caveat: a voter that runs but does not answer counts as down.
 """
@@ -33,8 +34,8 @@ CLOCKS_AGREE_MS: Final = 1_000
 
 _QUESTION = struct.Struct("<Q")
 """Replica."""
-_ANSWER = struct.Struct("<qQQ?")
-"""Wall clock, estimate, `ShardTime.log_term`, `ShardTime.witnessed`."""
+_ANSWER = struct.Struct("<qQQQ")
+"""Wall clock, estimate, `ShardTime.log_term`, `ShardTime.counted_ms`."""
 
 
 @dataclass(slots=True)
@@ -47,7 +48,8 @@ class Poll:
     """Voters whose answer is on its way."""
     walls_ms: dict[ReplicaId, int] = field(default_factory=dict)
     estimates_ms: list[int] = field(default_factory=list)
-    witnessed: bool = False
+    counted_ms: list[int] = field(default_factory=list)
+    """Of the voters that have been running since a leader told the time."""
     done: bool = False
 
 
@@ -91,11 +93,9 @@ class Timekeeping:
         """The answer to `KIND_TIME`. Raises: `struct.error`."""
         replica = self._places.replicas.get(_QUESTION.unpack(payload)[0])
         if replica is None:
-            return _ANSWER.pack(self._clock.wall_ms(), 0, 0, False)
-        time = replica.time
-        return _ANSWER.pack(
-            self._clock.wall_ms(), time.now_ms(self._clock.monotonic_ns()), time.log_term, time.witnessed
-        )
+            return _ANSWER.pack(self._clock.wall_ms(), 0, 0, 0)
+        time, now_ns = replica.time, self._clock.monotonic_ns()
+        return _ANSWER.pack(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.counted_ms(now_ns))
 
     def _ask(self, replica: Replica, poll: Poll) -> None:
         voters = [
@@ -117,10 +117,11 @@ class Timekeeping:
         if poll.done or not replica.leads or replica.raft.term != poll.term:
             return
         if isinstance(answer, bytes) and len(answer) == _ANSWER.size:
-            wall_ms, estimate_ms, log_term, witnessed = _ANSWER.unpack(answer)
+            wall_ms, estimate_ms, log_term, counted_ms = _ANSWER.unpack(answer)
             now_ms = -(-self._clock.monotonic_ns() // MS)
             poll.walls_ms[voter] = wall_ms - now_ms
-            poll.witnessed |= witnessed
+            if counted_ms:
+                poll.counted_ms.append(counted_ms - now_ms)
             # An estimate is never ahead of its own log, and this voter's has all commands of the leader's.
             if log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
@@ -147,9 +148,12 @@ class Timekeeping:
         if not machine.time_of_day_ms:
             # A new shard, or one of 0.1 whose time has lost every idle gap. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
-        elif not (poll.witnessed or time.witnessed):
+        elif not time.witnessed:
             outage_ms = max(0, earliest_ms - machine.time_of_day_ms)
+            if poll.counted_ms:
+                outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
+            else:
+                self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)
-            self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
         time.settle(time_ms, now_ns, poll.term)
         self._agenda.touch(replica)

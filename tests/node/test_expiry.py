@@ -249,3 +249,22 @@ def test_ttl_waits_for_the_feature_level_which_sets_the_clock() -> None:
     machine = nodes.lead().replica().machine
     assert machine is not None
     assert abs(machine.clock_ms - leader.clock.wall_ms()) <= 100
+
+
+@pytest.mark.parametrize("survivor", [1, 3], ids=["a term behind", "an entry behind"])
+@pytest.mark.parametrize("set_ms", [0, DAY_MS])
+def test_outage_of_a_majority_counts_though_the_survivor_lags(nodes: Nodes, survivor: int, set_ms: int) -> None:
+    """The entries that it catches up on are an hour old. Its own count bounds what the wall clocks say."""
+    put(nodes, WEEK_MS)
+    nodes.isolate(nodes[survivor])
+    nodes.tick(40)
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    majority = [node for node in nodes if node is not nodes[survivor]]
+    for node in majority:
+        node.crash()
+        node.clock.jump_wall_ms(set_ms)
+    advance(nodes, HOUR_MS)
+    nodes.heal()
+    for node in majority:
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
