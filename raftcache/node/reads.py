@@ -194,18 +194,20 @@ class Reads:
     def _puts_off(self, request: Request, result: Result, machine: Machine, now_ms: int) -> bool:
         """Holds the read, or sends it on, if it needs a log entry; whether it does."""
         operation, renewal = request.operation, None
+        # Only the leader knows how much is left: a follower's estimate lags by as long as its last entry took to reach it.
+        knows_time = self._time.settled_term == self._raft.term
         if (
             type(operation) is Get
             and type(result) is GetResult
             and result.entry is not None
-            and needs_renewal(result.entry)
+            and (needs_renewal(result.entry) if knows_time else result.entry.sliding_ms > 0)
         ):
             renewal = operation.namespace, operation.key
         if request.consistency is Consistency.STALE:
             if renewal is not None:
-                self._leave_to_leader(request, "the key's sliding TTL is to be renewed")
+                self._leave_to_leader(request, "the key's sliding TTL may need renewal")
             return renewal is not None
-        if self._time.settled_term == self._raft.term:
+        if knows_time:
             if renewal is None and not machine.hid_early:
                 return False
             request.shard_time_ms = now_ms

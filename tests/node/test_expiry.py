@@ -268,3 +268,14 @@ def test_outage_of_a_majority_counts_though_the_survivor_lags(nodes: Nodes, surv
     for node in majority:
         node.start()
     assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: Nodes) -> None:
+    """By that replica's estimate nearly all of the TTL is left."""
+    nodes.isolate(nodes[3])
+    put(nodes, 9_000, TtlKind.SLIDING)
+    nodes.tick(50)
+    nodes.heal()
+    nodes.until(nodes.level, "node 3 to catch up")
+    assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+    assert 9_000 == left_ms(nodes)
