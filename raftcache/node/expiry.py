@@ -26,6 +26,8 @@ from raftcache.node.surroundings import Surroundings
 
 KEYS_PER_ENTRY: Final = 64
 """Removing so many takes each replica half a millisecond."""
+BYTES_PER_ENTRY: Final = 1 << 20
+"""Of their records, by the namespace's average: each is read and verified before it is removed."""
 RENEWALS_PER_ENTRY: Final = 256
 REMOVALS_PER_TICK: Final = 512
 """Of all shards that a node leads: a million keys that expire together are gone after 200 s, for a twentieth of the CPU time."""
@@ -72,14 +74,16 @@ class Expiry:
     def tick(self) -> None:
         """Deals out this tick's allowance, and begins to use it."""
         before, self._removals = self._removals, {}
+        now_ns, shards_due = self._clock.monotonic_ns(), 0
         for replica in self._places.replicas.values():
             machine = replica.machine
             if machine is not None and machine.expiring and replica.knows_time:
                 added = machine.expiries.added
                 removal = self._removals[replica] = before.get(replica) or Removal(added)
                 removal.allowance, removal.added = max(0, added - removal.added), added
+                shards_due += bool(machine.expiries.due(replica.time.now_ms(now_ns)))
         for replica, removal in self._removals.items():
-            removal.allowance += max(1, REMOVALS_PER_TICK // len(self._removals))
+            removal.allowance += max(1, REMOVALS_PER_TICK // max(1, shards_due))
             self._remove_some(replica, removal)
 
     def _remove_some(self, replica: Replica, removal: Removal) -> None:
@@ -92,6 +96,8 @@ class Expiry:
             expire.namespace = LEASES if LEASES in due else due[removal.entries % len(due)]
             # Entries grow with the allowance: under load only a few of them fit into a tick.
             most = min(removal.allowance, max(KEYS_PER_ENTRY, min(removal.allowance // 8, 16 * KEYS_PER_ENTRY)))
+            used = machine.namespaces.usage(expire.namespace)
+            most = min(most, max(1, BYTES_PER_ENTRY * used.keys // max(1, used.record_bytes)))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
         elif now_ms - machine.clock_ms < TELL_TIME_EVERY_MS:
             return

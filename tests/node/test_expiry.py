@@ -279,3 +279,29 @@ def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: Nodes)
     nodes.until(nodes.level, "node 3 to catch up")
     assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
     assert 9_000 == left_ms(nodes)
+
+
+def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
+    """Keys with one tag lie in one shard."""
+    nodes = Nodes(1, shards=4)
+    nodes.tick(30)
+    for number in range(20):
+        nodes.ask(nodes[1], Put(b"%d" % number, b"", ttl_ms=HOUR_MS))
+    lasting = records(nodes[1])
+    keys = [b"{b}%d" % number for number in range(REMOVALS_PER_TICK)]
+    nodes.ask(nodes[1], PutMany(keys, keys, 300), shard=SHARD)
+    nodes.tick(2)
+    assert lasting + len(keys) == records(nodes[1])
+    nodes.tick()
+    assert lasting == records(nodes[1])
+
+
+def test_large_values_are_removed_a_few_at_a_time() -> None:
+    """Each replica verifies the records of an entry in one turn of its event loop."""
+    nodes = Nodes(1)
+    raft = nodes.lead().replica().raft
+    for number in range(4):
+        nodes.ask(nodes[1], Put(b"%d" % number, bytes(600_000), ttl_ms=1))
+    last = raft.last_index
+    nodes.tick()
+    assert (0, last + 4) == (records(nodes[1]), raft.last_index)
