@@ -454,6 +454,15 @@ def test_numbers_that_follow_each_other_are_applied_together() -> None:
     shard.assert_verified()
 
 
+def test_run_that_begins_with_the_last_number_of_another_repeats_nothing(shard: Shard) -> None:
+    """That put is answered from its kept reply."""
+    session = shard.open()
+    for numbers in (range(1, 51), range(50, 100)):
+        puts = [Put(b"%d" % number, b"") for number in numbers]
+        shard.run(*puts, stamps=[SessionStamp(session, number, 1) for number in numbers])
+    assert 99 == shard.machine.revision
+
+
 def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pytest.MonkeyPatch) -> None:
     """Used, closed, pushed out or opened while the flush goes on, one by one."""
     monkeypatch.setattr(machine_module, "STORE_SESSIONS", 1)

@@ -305,3 +305,102 @@ def test_large_values_are_removed_a_few_at_a_time() -> None:
     last = raft.last_index
     nodes.tick()
     assert (0, last + 4) == (records(nodes[1]), raft.last_index)
+
+
+def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes) -> None:
+    """The time that it gained before a put does not count against the key."""
+    put(nodes, HOUR_MS)
+    nodes[2].clock.advance_ms(500)
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_estimate_of_a_voter_that_lacks_entries_does_not_count(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its clock ran fast before the put that it has missed."""
+    put(nodes, HOUR_MS)
+    nodes[3].clock.advance_ms(5_000)
+    monkeypatch.setattr(nodes[3].engine, "on_messages", lambda *_: None)
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    nodes[2].crash()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: Nodes) -> None:
+    """It catches up after an outage of all, which still counts."""
+    nodes[3].crash()
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    nodes[1].crash()
+    nodes[2].crash()
+    advance(nodes, HOUR_MS)
+    nodes[2].start()
+    nodes[3].start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes: Nodes) -> None:
+    """Its stale reads count the time since."""
+    put(nodes, HOUR_MS)
+    nodes[3].crash()
+    nodes[3].start()
+    nodes.until(nodes.level, "node 3 to apply its log")
+    nodes.tick(5)
+    assert HOUR_MS - 500 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+
+
+def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: Nodes) -> None:
+    """An idle shard has the new time of day in its log after 20 s."""
+    nodes.tick(200)  # Until leaders are balanced: a new one would ask for the time anyway.
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for node in nodes:
+        node.clock.jump_wall_ms(DAY_MS)
+    nodes.tick(201)
+    for node in nodes:
+        node.crash()
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_read_waits_until_the_leader_knows_the_time(nodes: Nodes) -> None:
+    """The key has expired during the outage."""
+    put(nodes, HOUR_MS)
+    for node in nodes:
+        node.crash()
+        node.clock.advance_ms(DAY_MS)
+        node.start()
+    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    asked = nodes.get(nodes.lead(), KEY)
+    nodes.hold_calls = lambda call: False
+    assert left_ms(nodes, asked) is None
+
+
+def test_puts_of_one_entry_keep_their_own_ttls(nodes: Nodes) -> None:
+    """Only neighbours with the same TTL become one command."""
+    ttls_ms = {b"a": 0, b"b": 50, b"c": 50, b"d": 0}
+    for key, ttl_ms in ttls_ms.items():
+        nodes.ask(nodes[1], Put(key, b"", ttl_ms=ttl_ms), run=False)
+    nodes.run()
+    assert ttls_ms == {key: left_ms(nodes, nodes.get(nodes[1], key)) for key in ttls_ms}
+
+
+def test_nothing_is_removed_where_the_log_has_no_room(nodes: Nodes) -> None:
+    """The last room is for elections."""
+    put(nodes, 5)
+    room = nodes[1].engine.room
+    room.refusing, room.refusing_deletes = "full", True
+    advance(nodes, 5)
+    nodes[1].engine.expiry.tick()
+    nodes.run()
+    assert 1 == records(nodes[1])
+
+
+def test_put_in_the_millisecond_of_expiry_makes_a_new_key(nodes: Nodes) -> None:
+    """A read at that time misses the old one."""
+    put(nodes, 5)
+    advance(nodes, 5)
+    put(nodes, 5)
+    result = nodes.get(nodes[1], KEY).result
+    assert isinstance(result, GetResult)
+    assert 1 == (result.entry and result.entry.version)
