@@ -492,3 +492,14 @@ def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pyte
     assert [] == verify(records).problems
     assert dict(expected.records.scan(b"S", b"T")) == dict(records.scan(b"S", b"T"))
     shard.assert_verified()
+
+
+def test_acknowledging_several_runs_frees_each_reply_once(shard: Shard) -> None:
+    """A replica that reloads its sessions must count the same bytes: they decide refusals."""
+    session = shard.open()
+    for lo, first_unacked in ((1, 1), (51, 1), (101, 75)):
+        stamps = [SessionStamp(session, lo + number, first_unacked) for number in range(50)]
+        shard.run(*[Put(b"k", b"")] * 50, stamps=stamps)
+    counted = shard.machine._sessions.reply_bytes
+    shard.reload()
+    assert counted == shard.machine._sessions.reply_bytes
