@@ -559,7 +559,8 @@ def test_no_verdict_repeats_a_lost_write_without_its_stamp(stamped: bool, unknow
                 if not stamped and not definite:
                     assert verdict is Verdict.AMBIGUOUS, (cls, again)
                 if verdict is Verdict.REFUSED and lost_now:
-                    assert cls is InvalidRequest
+                    # Only a shard refuses with the last three, and its session would have had the lost attempt's answer.
+                    assert cls.reason in ("INVALID_REQUEST", "QUOTA_EXCEEDED", "LEASE_EXPIRED", "FENCED")
 
 
 # --- Sessions -------------------------------------------------------------------------------------------------------

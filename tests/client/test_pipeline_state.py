@@ -221,7 +221,7 @@ def test_a_pipeline_that_is_cancelled_before_it_begins_leaves_nobody_waiting() -
     """As by a client that closes in that moment: nothing was sent, and all are told."""
     running: AnyFuture = Future()
     driver: Any = SimpleNamespace(
-        core=SimpleNamespace(clock=ManualClock()),
+        core=SimpleNamespace(clock=ManualClock(), options=SimpleNamespace(namespace="")),
         run=lambda ping: SimpleNamespace(address="a:1"),
         transport=SimpleNamespace(begin=lambda work: running),
     )
