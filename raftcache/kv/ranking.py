@@ -101,7 +101,8 @@ class FrequencyRanking(Ranking):
         """Of all queues but the window."""
 
     def resize(self, capacity: int, *, held: int) -> None:
-        capacity = min(capacity, CAPACITY_MAX)
+        leased = max(0, held - self.queues.count) if self.complete else 0
+        capacity = max(1, min(capacity - leased, CAPACITY_MAX))
         self._window_max = max(1, capacity * WINDOW_PERCENT // 100)
         self._main_max = max(0, capacity - self._window_max)
         self._frequencies.resize(min(capacity, SKETCH_AHEAD * max(128, held)))

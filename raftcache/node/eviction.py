@@ -75,6 +75,8 @@ class Evictions:
     ) -> None:
         self.rankings = Rankings(surroundings, places, lifecycle, learned=agenda.touch)
         self.reads = SharedReads(surroundings, places)
+        self.stalls = 0
+        """How often the writes of a shard had to wait. A metric."""
         self._places = places
         self._agenda = agenda
         self._room = room
@@ -114,9 +116,10 @@ class Evictions:
                 if pressure is None or pressure.term != replica.raft.term:
                     pressure = self._pressures[replica, namespace] = Pressure(replica.raft.term)
                 behind |= self._relieve(replica, machine.table, namespace, pressure, at_once=at_once)
-        if replica.writes.evictions_only and not behind:
+        if replica.writes.evictions_only != behind:
+            replica.writes.evictions_only = behind
+            self.stalls += behind
             self._agenda.touch(replica)
-        replica.writes.evictions_only = behind
 
     def _relieve(self, replica: Replica, table: KeyTable, namespace: int, pressure: Pressure, *, at_once: bool) -> bool:
         """Proposes an `Evict` if one is due. Returns whether other writes must wait."""

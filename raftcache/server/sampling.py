@@ -23,6 +23,7 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
         namespaces=_namespaces(list(engine.replicas.values())),
         peers=_peers(network),
         disk_free_bytes=disk_free_bytes,
+        eviction_stalls=engine.evictions.stalls,
         wal_bytes=engine.wal.log_bytes,
         in_flight_requests=len(engine.requests),
         in_flight_bytes=engine.requests.bytes,

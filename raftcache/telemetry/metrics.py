@@ -195,6 +195,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
+    (names.EVICTION_STALLS, lambda node: node.eviction_stalls),
     (names.NODE_WAL_BYTES, lambda node: node.wal_bytes),
     (names.RPC_INFLIGHT, lambda node: node.in_flight_requests),
     (names.RPC_INFLIGHT_BYTES, lambda node: node.in_flight_bytes),

@@ -236,6 +236,7 @@ CERTIFICATE_EXPIRY = _gauge(
     "When the first certificate of a port expires, authorities included; in seconds since 1970.",
     "port",
 )
+EVICTION_STALLS = _total("raftcache_eviction_stalls_total", "Times that a shard's writes had to wait for eviction.")
 NODE_WAL_BYTES = _gauge("raftcache_wal_bytes", "Size of the log on disk, all shards together.")
 
 # The write path; pushed, once per batch.

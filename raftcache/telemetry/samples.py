@@ -66,6 +66,7 @@ class NodeSample:
     peers: Sequence[PeerSample] = field(default_factory=tuple)
     namespaces: Mapping[str, NamespaceSample] = field(default_factory=dict)
     disk_free_bytes: int = 0
+    eviction_stalls: int = 0
     wal_bytes: int = 0
     in_flight_requests: int = 0
     in_flight_bytes: int = 0

@@ -5,7 +5,7 @@ import pytest
 from benchmarks.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
 from raftcache.kv.limits import CEILINGS
-from raftcache.kv.operations import Delete, Get, Put, PutManyResult, Transaction, WriteResult
+from raftcache.kv.operations import Delete, Evict, Get, GrantLease, Put, PutManyResult, Transaction, WriteResult
 from raftcache.node import eviction, rankings
 from raftcache.node.kinds import KIND_RANKING, KIND_READS
 from raftcache.node.shared_reads import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX
@@ -151,6 +151,27 @@ def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
         assert isinstance(nodes.ask(nodes.lead(), operation).result, WriteResult)
 
 
+@pytest.mark.parametrize("policy", ["lru", "lfu", "ttl"])
+def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
+    """They are the oldest and expire first. The same holds after a restart, and for a victim that an entry names."""
+    cache, leased = Cache(Nodes(1), policy, keys_max=10), named("{lock}", 6)
+    nodes, node = cache.nodes, cache.nodes[1]
+    lease = nodes.ask(node, GrantLease(b"{lock}", 600_000)).result.lease
+    for key in leased:
+        nodes.ask(node, Put(key, b"v", ttl_ms=300_000, lease=lease, namespace=CACHE))
+    for keys in (HOT[:5], NEW[:1]):
+        cache.put(keys, ttl_ms=900_000)
+        nodes.ask(node, Evict(node.replica().raft.term, leased, CACHE, cache.table.revision), shard=SHARD)
+        nodes.tick(3)
+        assert (leased, 10) == (cache.held(leased), cache.table.usage[CACHE].keys)
+        node.stop()
+        node.start()
+    cache.set(policy, keys_max=5)
+    nodes.tick(3)
+    assert isinstance(nodes.ask(node, Put(b"more", b"v", namespace=CACHE)).result, QuotaExceeded)
+    assert (leased, 6) == (cache.held(leased), cache.table.usage[CACHE].keys)
+
+
 def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
     """And no more."""
     cache = Cache(Nodes(1), "lru", bytes_max=100_000)
@@ -172,6 +193,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     cache.nodes.run()
     assert all(isinstance(each.result, PutManyResult) and not each.result.refused for each in asked)
     assert 100 + 40 < max(held) <= 100 + 40 + 2 * 50
+    assert cache.nodes.lead().engine.evictions.stalls
 
 
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,7 +204,7 @@ def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> N
     cache.set("lru", keys_max=10)
     written = cache.put([b"new"]).reply
     cache.nodes.tick()
-    assert 10 == cache.table.usage[CACHE].keys
+    assert (10, 0) == (cache.table.usage[CACHE].keys, cache.nodes[1].engine.evictions.stalls)
     assert 10 < cache.nodes[1].replica().raft.last_index - written.index
 
 
