@@ -23,6 +23,7 @@ import grpc
 import grpc.aio
 
 from faults.history import Json, Op, Status
+from raftcache.admin.v1 import admin_pb2_grpc
 from raftcache.client.grpcio_transports import failure_of
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 
@@ -218,6 +219,17 @@ class Client:
             return await getattr(reached[1], method)(request, timeout=self.dice.choice(CALL_SECONDS))
         except grpc.aio.AioRpcError:
             return None
+
+    async def administer(self, method: str, request: Any) -> Outcome:
+        """An operator's call, which is no operation of the history either."""
+        reached = await self._reach()
+        if reached is None:
+            return Outcome(None, "nobody was reached")
+        stub = admin_pb2_grpc.AdminServiceStub(self._channels[reached[0].address])
+        try:
+            return Outcome("ok", response=await getattr(stub, method)(request, timeout=max(CALL_SECONDS)))
+        except grpc.aio.AioRpcError as error:
+            return Outcome("info", failure_of(reached[0].name, error).reason)
 
     async def _reach(self) -> tuple[Gateway, Any] | None:
         """A gateway to which there is a connection: mostly the client's own, else any.

@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from raftcache.feature_level import NEWEST
+from tests.simulation.evicting import Evicting
 from tests.simulation.expiring import Expiring
 from tests.simulation.feature import Feature
 from tests.simulation.leasing import Leasing, Locking
@@ -13,6 +14,7 @@ from tests.simulation.watching import Watching
 
 FEATURES: dict[str, type[Feature]] = {
     "quota": Quotas,
+    "evict": Evicting,
     "ttl": Expiring,
     "watch": Watching,
     "lease": Leasing,

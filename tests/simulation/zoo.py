@@ -386,6 +386,26 @@ def fence_not_raised(patch: Patches) -> None:
     patch.set(leases, "raise_fence", lambda table, key, token: None)
 
 
+# --- Eviction -----------------------------------------------------------------------------------------------------------
+
+
+@_bug("a victim is evicted though it was written after the choice", "a check by the proposer only")
+def rewritten_victim_evicted(patch: Patches) -> None:
+    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
+        original(self, keys, namespace, self.revision)
+
+    original = patch.set(KeyTable, "evict", evict)
+
+
+@_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`")
+def victims_chosen_at_apply(patch: Patches) -> None:
+    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
+        ranking = self.rankings.get(namespace)
+        original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at)
+
+    original = patch.set(KeyTable, "evict", evict)
+
+
 # --- Expiry -------------------------------------------------------------------------------------------------------------
 
 

@@ -6,6 +6,7 @@ from typing import Literal, TypeAlias
 from faults.checkers.bank import check_bank
 from faults.checkers.calls import by_key
 from faults.checkers.counter import check_counter
+from faults.checkers.eviction import check_eviction
 from faults.checkers.expiry import check_expiry
 from faults.checkers.form import check_form
 from faults.checkers.leases import check_leases, check_locks
@@ -37,6 +38,8 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
     verdicts = [check_form(history)]
     if any(op.ok and op.index is not None for op in history):
         verdicts.append(check_index_order(history))
+    if any(op.op == "write_cached" for op in history):
+        return [*verdicts, check_eviction(history)]
     if any(op.op == "write_ttl" for op in history):
         return [*verdicts, check_expiry(history)]
     if any(op.op == "write_pair" for op in history):

@@ -5,6 +5,7 @@ A workload is one class: `step` is one thing that one client does, `finish` read
 """
 
 from faults.workloads.bank import Bank
+from faults.workloads.evicting import Evicting
 from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
 from faults.workloads.lists import Lists
@@ -22,6 +23,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "set": Sets,
     "stale": StaleReads,
     "sessions": Sessions,
+    "evict": Evicting,
     "ttl": Expiring,
     "watch": Watching,
     "lease": Leases,

@@ -1,0 +1,60 @@
+"""A cache of a fifth of its keys, in the default namespace: clients write what they miss, and overwrite now and then."""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from faults.checkers import Verdict
+from faults.checkers.eviction import check_eviction
+from faults.checkers.witness import check_index_order
+from faults.clients import Client, Outcome, Wanted, encode
+from faults.history import Op
+from faults.workloads.workload import PAUSE_SECONDS, Workload, pause_unless, until_answered
+from raftcache.admin.v1 import admin_pb2
+from raftcache.v1 import kv_pb2
+
+KEYS = 300
+KEYS_MAX = 60
+TTL_MS = 3_600_000
+"""Longer than a run. The policy `ttl` evicts no key without one."""
+LOOKS_MAX = 200
+"""At the usage in the end, until it is within the limit: half a minute."""
+
+
+class Evicting(Workload):
+    """See the module."""
+
+    async def prepare(self, client: Client) -> None:
+        self.keys = [self.name(number) for number in range(KEYS)]
+        policy = self.dice.choice([admin_pb2.EVICTION_LRU, admin_pb2.EVICTION_LFU, admin_pb2.EVICTION_TTL])
+        settings = admin_pb2.NamespaceSettings(keys_max=KEYS_MAX, eviction=policy, default_ttl_ms=TTL_MS)
+        request = admin_pb2.ChangeNamespaceRequest(name="default", settings=settings)
+        await until_answered(partial(client.administer, "ChangeNamespace", request))
+
+    async def step(self, client: Client) -> None:
+        key = self.keys[int(KEYS * client.dice.random() ** 3)]
+        outcome = await self.read(client, key)
+        if outcome.ok and (outcome.result is None or client.dice.random() < 0.2):
+            value = self.fresh()
+            put = kv_pb2.PutRequest(key=key.encode(), value=encode(value), return_previous=True)
+            wanted = Wanted("write_cached", key, value)
+            outcome = await client.attempt(wanted, "Put", put, lambda response: not response.HasField("previous"))
+        await pause_unless(outcome)
+
+    async def read(self, client: Client, key: str) -> Outcome:
+        return await client.read(key)
+
+    async def finish(self, client: Client) -> None:
+        await super().finish(client)
+        start_ns, request = time.monotonic_ns(), admin_pb2.ListNamespacesRequest(name="default")
+        for _ in range(LOOKS_MAX):
+            (found,) = (await until_answered(partial(client.administer, "ListNamespaces", request))).response.namespaces
+            if found.keys <= KEYS_MAX and not found.silent_shards:
+                break
+            await asyncio.sleep(PAUSE_SECONDS)
+        usage = {"keys": found.keys, "keys_max": KEYS_MAX, "evictions": found.evictions}
+        client.recorder.add(Op(client.number, "default", "usage", None, usage, start_ns, time.monotonic_ns(), "ok"), "")
+
+    def check(self, history: Sequence[Op]) -> list[Verdict]:
+        return [check_eviction(history), check_index_order(history)]
