@@ -1,4 +1,4 @@
-"""Hit ratios of the eviction policies beside exact LRU and W-TinyLFU: `python -m benchmarks.hit_ratios`.
+"""Hit ratios of the eviction policies beside exact LRU and W-TinyLFU: `python -m benchmarks.hit_ratios [TRACE...]`.
 
 Three nodes run in this process, on simulated disks and clocks, so the figures are the same on every machine. In the middle of each
 trace the leader crashes. Exits with 1 if a policy is more than `POINTS_MAX` from its reference.
@@ -47,7 +47,7 @@ def main() -> int:
     say("| trace | cache | `lru` | exact LRU | after the crash | `lfu` | exact W-TinyLFU | after the crash |")
     say("|---|" + "--:|" * 7)
     worst = 0.0
-    for name, percent in itertools.product(TRACES, (1, 10, 50)):
+    for name, percent in itertools.product(sys.argv[1:] or TRACES, (1, 10, 50)):
         both = [measure(policy, name, percent) for policy in REFERENCES]
         worst = max(worst, *(abs(each.ours - each.exact) for each in both))
         cells = " | ".join(f"{each.ours:.1f} | {each.exact:.1f} | {each.after_crash:+.1f}" for each in both)

@@ -30,6 +30,7 @@ PAGES = (
     "docs/using/ranges.md",
     "docs/using/namespaces.md",
     "docs/using/recipes.md",
+    "docs/using/eviction.md",
     "docs/using/expiry.md",
     "docs/using/watch.md",
     "docs/using/locks.md",
