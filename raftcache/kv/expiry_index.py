@@ -30,7 +30,9 @@ class ExpiryOrder:
     def add(self, expiry_ms: int, key: bytes) -> None:
         """Does nothing if it is there."""
         mark = expiry_ms.to_bytes(TIME_BYTES, "big") + key
-        number = bisect_right(self._borders, mark)
+        number = len(self._borders)
+        if number and mark < self._borders[-1]:  # With one TTL for all keys it belongs to the last block.
+            number = bisect_right(self._borders, mark)
         block = self._blocks[number]
         at = bisect_left(block, mark)
         if at == len(block) or block[at] != mark:

@@ -10,6 +10,7 @@ Invariant: `revision` rises by 1 with each write, and once for all writes of one
 """
 
 from collections.abc import Sequence
+from struct import Struct
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -50,6 +51,9 @@ _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
+_pack_next_head: Final = Struct(">BB8sQQ").pack
+_unpack_past: Final = Struct(">2x8s8xQ").unpack_from
+"""`RECORD_HEAD` for an overwrite, which needs only the version as a number."""
 _number: Final = int.from_bytes
 """Looked up once: a node spends most of its CPU time in this file."""
 
@@ -266,8 +270,8 @@ class KeyTable:
                 if old is None:
                     head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
                 else:
-                    _, _, created, _, writes = _unpack_head(old)
-                    head = _pack_head(RECORD_VERSION, flags, created, revision, writes + 1)
+                    created, writes = _unpack_past(old)
+                    head = _pack_next_head(RECORD_VERSION, flags, created, revision, writes + 1)
                 body = head + after_head + value if flags else head + value
                 record = body + _digest(record_key + body, len(record_key))
                 self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
