@@ -14,6 +14,8 @@ import grpc
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.client import Client
+from raftcache.errors import UnsupportedVersion
 from raftcache.feature_level import NEWEST
 from raftcache.version import VERSION
 from tests.support.clients import PlainPuts, PutClient
@@ -87,11 +89,18 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
     request = admin_pb2.RaiseFeatureLevelRequest()
     for node in (first, second):
         change_release(cluster, node, None, signal.SIGTERM)
+    with Client(first.address, routing="gateway", timeout=60) as client:
+        client.put("of 0.1", b"kept")
+        with pytest.raises(UnsupportedVersion, match="raftcache upgrade"):
+            client.touch("of 0.1", 3600)
     with pytest.raises(grpc.RpcError, match=f"node {last.name} .* runs release 0.1.0: upgrade it"):
         cluster.admin(first).RaiseFeatureLevel(request, timeout=10)
     change_release(cluster, last, None, signal.SIGTERM)
     cluster.admin(first).RaiseFeatureLevel(request, timeout=10)
     assert NEWEST == cluster.info().feature_level
+    with Client(first.address, routing="gateway", timeout=60) as client:
+        assert client.touch("of 0.1", 3600)
+        assert 3000 < (client.ttl("of 0.1") or 0) <= 3600
     last.stop()
     last.release = BEFORE
     last.start(wait=False)
