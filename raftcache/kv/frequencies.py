@@ -57,14 +57,20 @@ class Frequencies:
         """Raises the key's estimate, and returns it. Only counters below it rise, which spares the other keys' estimates."""
         bits: int = _digest(key) & _SHORT
         page = self._page((bits >> 4 * PAGE_BITS) % len(self._pages))
-        least = COUNT_MAX
-        for row in range(4):
-            least = min(least, page[(bits >> row * PAGE_BITS) & _COUNTER])
-        estimate = min(COUNT_MAX, least + uses)
-        if estimate > least:
-            for row in range(4):
-                at = (bits >> row * PAGE_BITS) & _COUNTER
-                page[at] = max(page[at], estimate)
+        # Spelled out, so that each counter is read once: every replica comes here for every use of a key.
+        a, b = bits & _COUNTER, (bits >> PAGE_BITS) & _COUNTER
+        c, d = (bits >> 2 * PAGE_BITS) & _COUNTER, (bits >> 3 * PAGE_BITS) & _COUNTER
+        at_a, at_b, at_c, at_d = page[a], page[b], page[c], page[d]
+        least_ab, least_cd = min(at_a, at_b), min(at_c, at_d)
+        estimate = min(COUNT_MAX, min(least_ab, least_cd) + uses)
+        if at_a < estimate:
+            page[a] = estimate
+        if at_b < estimate:
+            page[b] = estimate
+        if at_c < estimate:
+            page[c] = estimate
+        if at_d < estimate:
+            page[d] = estimate
         return estimate
 
     def _page(self, number: int) -> bytearray:

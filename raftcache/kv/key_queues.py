@@ -22,7 +22,7 @@ class KeyQueues:
         self.lengths = [0] * queues
         self._places: list[dict[bytes, int]] = [{} for _ in range(TABLES)]
         self._keys = [b""] * queues
-        self._queues = array("B", range(queues))
+        self._queues = list(range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
         self._free: list[int] = []
@@ -46,8 +46,9 @@ class KeyQueues:
         else:
             place = len(self._keys)
             self._keys.append(key)
-            for column in (self._queues, self._older, self._newer):
-                column.append(0)
+            self._queues.append(queue)
+            self._older.append(0)
+            self._newer.append(0)
         self._places[hash(key) % TABLES][key] = place
         self.count += 1
         self._link(place, queue)
