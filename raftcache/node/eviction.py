@@ -41,7 +41,8 @@ VICTIMS_MIN: Final = 32
 BACKLOG_VICTIMS: Final = 128
 """Of one entry, beyond those that make up for growth: a millisecond for each replica."""
 LEARNED_PER_VICTIM: Final = 4
-"""A ranking that is not complete gives up the worst one of so many keys that it has learned."""
+"""A ranking that is not complete gives up the worst one of so many keys that it has learned. Writes wait for that until the
+next tick only: the replica that it copies from may be slow or gone."""
 
 
 @dataclass(slots=True)
@@ -144,7 +145,7 @@ class Evictions:
         grown = max(0, grown_keys, grown_bytes // mean_bytes)
         # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
         wanted = min(excess + excess // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
-        keys, knows_all = _victims(table, namespace, wanted)
+        keys, knows_all = _victims(table, namespace, wanted, urgent=behind and at_once)
         pressure.more = (len(keys) < excess or not replica.writes.queued) and not exhausted
         pressure.short = knows_all and len(keys) < min(wanted, excess)
         if keys or (knows_all and exhausted != (excess > 0)):
@@ -161,7 +162,7 @@ class Evictions:
             self._agenda.touch(replica)
 
 
-def _victims(table: KeyTable, namespace: int, most: int) -> tuple[list[bytes], bool]:
+def _victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
     """The next `most` victims at most, and whether they were chosen from all keys. Raises: `Corruption`, `StateLost`."""
     if not table.expiries.complete:
         # Faster than by the ticks alone: writes may be waiting.
@@ -173,7 +174,7 @@ def _victims(table: KeyTable, namespace: int, most: int) -> tuple[list[bytes], b
     if ranking is None:
         return keys, False
     most -= len(keys)
-    if not ranking.complete:
+    if not (ranking.complete or urgent):
         most = min(most, ranking.learned // LEARNED_PER_VICTIM)
         ranking.learned -= most * LEARNED_PER_VICTIM
     return keys + ranking.victims(most), ranking.complete

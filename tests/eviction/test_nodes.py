@@ -196,6 +196,30 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     assert cache.nodes.lead().engine.evictions.stalls
 
 
+def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peers do not answer. Other namespaces and leases would wait, too."""
+    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    cache = full_cache("none")
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING
+    cache.set("lru", keys_max=100)
+    cache.nodes.tick()
+    cache.put(NEW)
+    asked = cache.nodes.ask(cache.nodes.lead(), Put(b"other", b"v"), run=False)
+    cache.nodes.tick(2)
+    assert isinstance(asked.result, WriteResult)
+
+
+def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
+    """It would be the next victim for ever."""
+    cache = Cache(Nodes(1), "lru", bytes_max=1000)
+    transaction = Transaction((), (Put(b"k", bytes(2000), namespace=CACHE), Get(b"k", CACHE)), namespace=CACHE)
+    asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
+    asked.request.slot = transaction.check(CEILINGS)
+    cache.nodes.run()
+    assert isinstance(asked.result, QuotaExceeded)
+    assert [] == cache.table.rankings[CACHE].victims(1)
+
+
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """The excess goes in small entries, and a write passes in between."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
