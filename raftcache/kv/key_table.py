@@ -160,7 +160,7 @@ class KeyTable:
                 return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
             added_bytes += after - before
             added_keys += int(old is None) - int(value is None)
-        if self.namespaces.has_room(namespace, added_bytes=added_bytes, added_keys=added_keys):
+        if self.namespaces.admit(namespace, added_bytes=added_bytes, added_keys=added_keys):
             return None
         return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
@@ -171,7 +171,7 @@ class KeyTable:
         size = 0
         for position, key in enumerate(keys):
             size += footprint(len(key), len(values[position]))
-        return self.namespaces.has_room(namespace, added_bytes=size, added_keys=len(keys))
+        return self.namespaces.admit(namespace, added_bytes=size, added_keys=len(keys))
 
     # --- Eviction -----------------------------------------------------------------------------------------------------
 
@@ -204,6 +204,10 @@ class KeyTable:
                 self.revision = revision
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
                 self._replace(kind, namespace, key, record_key, slot_of(key), old, None)
+                size = record_footprint(len(key), old)
+                if size > share.bytes_max or not share.keys_max:
+                    # Shares follow what is held, and such a key is never held long enough.
+                    self.namespaces.activity[namespace].want(size=size, keys=1, now_ms=self.clock_ms)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 

@@ -120,8 +120,12 @@ class Activity:
     misses: int = 0
     wanted_bytes: int = 0
     wanted_keys: int = 0
-    refused_ms: int = 0
-    """What the last refused write would have added, and its shard time."""
+    wanted_ms: int = 0
+    """Room that a write lacked and has not found since, and its shard time."""
+
+    def want(self, *, size: int, keys: int, now_ms: int) -> None:
+        """The shard is to borrow so much room."""
+        self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
 
 class Namespaces:
@@ -197,13 +201,16 @@ class Namespaces:
             return Failure(NamespaceNotFound.reason, "the namespace was dropped; nothing was changed")
         return Failure(Unavailable.reason, "the namespace is new, and has not reached this shard yet")
 
-    def has_room(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
-        """Whether a write may add so much to a namespace of `shares`."""
-        namespace = self.shares[number].namespace
-        if namespace.eviction is not Eviction.NONE and not (self.activity[number].exhausted and self.is_over(number)):
-            return added_bytes <= namespace.bytes_max
+    def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
+        """Whether a write may add so much to a namespace of `shares`. Room that it takes is wanted no more."""
+        namespace, activity = self.shares[number].namespace, self.activity[number]
         excess_bytes, excess_keys = self.excess(number)
-        return added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys)
+        if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
+            if added_bytes >= activity.wanted_bytes and added_keys >= activity.wanted_keys:
+                activity.wanted_bytes = activity.wanted_keys = 0
+            return True
+        evicts = namespace.eviction is not Eviction.NONE and not (activity.exhausted and self.is_over(number))
+        return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
         """The answer to a write without room. Notes what it wanted, so that the shard may borrow it."""
@@ -215,8 +222,7 @@ class Namespaces:
                 f"the write counts for {added_bytes} bytes, and namespace {name} is limited to {share.namespace.bytes_max} "
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
-        activity.wanted_bytes, activity.wanted_keys = max(0, added_bytes), max(0, added_keys)
-        activity.refused_ms = now_ms
+        activity.want(size=added_bytes, keys=added_keys, now_ms=now_ms)
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
         if added_keys > 0 and used.keys + added_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
@@ -228,9 +234,9 @@ class Namespaces:
             )
         return Failure(
             QuotaExceeded.reason,
-            f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}, and borrows "
-            f"within seconds what other shards leave free. Delete keys, or use `raftcache namespace set {name}` with a "
-            f"higher --max-{unit} or with --evict lru",
+            f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}. If other shards "
+            f"have room it borrows that: try again in a second. Else delete keys, or use `raftcache namespace set {name}` "
+            f"with a higher --max-{unit} or with --evict lru",
         )
 
     # --- `M namespaces` -----------------------------------------------------------------------------------------------

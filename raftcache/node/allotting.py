@@ -156,13 +156,13 @@ class _Division:
         of_bytes = self._divide(
             namespace.bytes_max,
             [each.share.namespace.bytes_max for each in held],
-            [Claim(slots, each.share.bytes_max, each.used_bytes, each.wanted_bytes) for slots, each in pairs],
+            [Claim(slots, of.share.bytes_max, of.used_bytes, of.wanted_bytes, of.exhausted > 0) for slots, of in pairs],
             evicts=evicts,
         )
         of_keys = self._divide(
             namespace.keys_max,
             [each.share.namespace.keys_max for each in held],
-            [Claim(slots, each.share.keys_max, each.keys, each.wanted_keys) for slots, each in pairs],
+            [Claim(slots, of.share.keys_max, of.keys, of.wanted_keys, of.exhausted > 0) for slots, of in pairs],
             evicts=evicts,
         )
         return [Share(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]

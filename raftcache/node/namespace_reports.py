@@ -26,6 +26,7 @@ class Holding:
     expirations: int = 0
     wanted_bytes: int = 0
     wanted_keys: int = 0
+    exhausted: int = 0
 
 
 @dataclass(slots=True)
@@ -54,8 +55,8 @@ def write_reports(places: Places, clock: Clock, payload: bytes) -> dict[str, Any
 
 def _row(namespaces: Namespaces, number: int, now_ms: int) -> list[int]:
     used, of = namespaces.usage(number), namespaces.activity[number]
-    wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.refused_ms < WANTED_FOR_MS else [0, 0]
-    return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted]
+    wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
+    return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted, int(of.exhausted)]
 
 
 def read_reports(document: dict[str, Any]) -> list[Report]:

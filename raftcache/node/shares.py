@@ -24,15 +24,17 @@ class Claim:
     share: int
     used: int
     wanted: int = 0
-    """What a write that it refused lately would have added."""
+    """What a write would have added that it refused lately, or evicted as larger than its share."""
+    exhausted: bool = False
+    """It has nothing left to evict, so it cannot give back what it holds."""
 
 
 def next_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
     """One step towards `ideal_shares`; none while no shard is short."""
     ideal = ideal_shares(limit, claims, evicts=evicts)
-    short = [_is_short(claim, share, evicts=evicts) for claim, share in zip(claims, ideal, strict=True)]
+    short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
     # A lender may have filled its old share before the smaller one reached it.
-    held = [claim.share if evicts else max(claim.share, claim.used) for claim in claims]
+    held = [claim.share if evicts and not claim.exhausted else max(claim.share, claim.used) for claim in claims]
     free = limit - sum(held)
     shares = [claim.share for claim in claims]
     if free < 0 or any(short):
@@ -47,8 +49,9 @@ def ideal_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
     """What each shard should have. They add up to the limit."""
     slots, used = [claim.slots for claim in claims], [claim.used for claim in claims]
     if evicts:
-        parts = apportion(limit, slots)
-        needs = [held + (held + part // 2) // MARGIN_PARTS + 1 for held, part in zip(used, parts, strict=True)]
+        # An empty shard rounds its margin down: there may be more shards than keys.
+        demands = zip([claim.used + claim.wanted for claim in claims], apportion(limit, slots), strict=True)
+        needs = [size + (size + part // 2) // MARGIN_PARTS + min(1, size) for size, part in demands]
         if sum(needs) > limit:
             return _fairly(limit, needs, slots)
     elif sum(used) >= limit:
@@ -72,9 +75,9 @@ def apportion(total: int, weights: list[int]) -> list[int]:
     return parts
 
 
-def _is_short(claim: Claim, ideal: int, *, evicts: bool) -> bool:
+def _is_short(claim: Claim, ideal: int) -> bool:
     room, ideal_room = claim.share - claim.used, ideal - claim.used
-    if not evicts and claim.wanted and room < claim.wanted <= ideal_room:
+    if claim.wanted and room < claim.wanted <= ideal_room:
         return True
     return 2 * room < ideal_room and ideal - claim.share > claim.share // GAIN_PARTS
 

@@ -28,8 +28,8 @@ FULL = "QUOTA_EXCEEDED"
 class Cluster:
     """Three shards with the namespace `ours`, and the gateway of the node that leads the tag `{t}`."""
 
-    def __init__(self, **settings: Any) -> None:
-        self.nodes = Nodes(3, shards=3)
+    def __init__(self, nodes: Nodes | None = None, **settings: Any) -> None:
+        self.nodes = nodes or Nodes(3, shards=3)
         self.hot = self.nodes.lead().engine.owner(slot_of(b"{t}"))
         self.node = self.nodes.lead(self.hot)
         self.requests: list[Request] = []
@@ -131,6 +131,28 @@ def test_a_write_larger_than_any_share_gets_room() -> None:
     assert FULL == cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours")
     cluster.nodes.tick(40)
     assert cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours").succeeded
+
+
+@pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
+@pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
+def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
+    """A share may be too small for one key. The second attempt finds room."""
+    cluster = Cluster(Nodes(1, shards=8), eviction=eviction, **limit)
+    by_shard = {cluster.node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(99)}
+    for count, place in enumerate((3, 4, 6), 1):
+        for _ in range(2):
+            cluster.call("Put", key=sorted(by_shard.items())[place][1], value=bytes(20_000), namespace="ours")
+            cluster.nodes.tick(12)
+        assert count == cluster.keys()
+
+
+def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
+    """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
+    cluster = Cluster(Nodes(1, shards=3), keys_max=60, eviction=Eviction.TTL)
+    for number in range(160):
+        cluster.fill(1, b"{t}%d" % number if number < 80 else b"%d" % number)
+        cluster.nodes.tick(2)
+    assert 55 <= cluster.keys() <= 60 + 3
 
 
 def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
