@@ -9,7 +9,7 @@ from functools import partial
 from raftcache.errors import RaftCacheError
 from raftcache.kv.operations import Purge, Result
 from raftcache.node.disk_room import DiskRoom
-from raftcache.node.expiry import KEYS_PER_ENTRY, REMOVALS_PER_TICK
+from raftcache.node.expiry import BYTES_PER_ENTRY, KEYS_PER_ENTRY, REMOVALS_PER_TICK
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.own_proposals import OwnProposals
 from raftcache.node.places import Places
@@ -42,8 +42,10 @@ class Purging:
         leftovers = machine.namespaces.leftovers()
         if not leftovers or self._allowance <= 0 or self._room.refusing_deletes:
             return
+        used = machine.namespaces.usage(leftovers[0])
+        most = min(KEYS_PER_ENTRY, max(1, BYTES_PER_ENTRY * used.keys // used.record_bytes))
         try:
-            keys = machine.first_keys(leftovers[0], KEYS_PER_ENTRY)
+            keys = machine.first_keys(leftovers[0], most)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return

@@ -195,6 +195,18 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
     nodes.until(lambda: not any(node.replica(cluster.hot).machine.record_count for node in nodes), "all records to go")
 
 
+def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
+    """Each replica reads and verifies them on its loop."""
+    cluster = Cluster(Nodes(1))
+    for key in (b"a", b"b", b"c"):
+        cluster.call("Put", key=key, value=bytes(600_000), namespace="ours")
+    table = cluster.node.replica(cluster.hot).machine.table
+    revision = table.revision
+    cluster.admin("drop")
+    cluster.nodes.tick(2)
+    assert ([], revision + 3) == (table.namespaces.leftovers(), table.revision)
+
+
 def test_a_silent_shard_holds_up_no_other() -> None:
     """It follows when it is heard again. Without limits nodes then stop asking."""
     cluster = Cluster(keys_max=30)
