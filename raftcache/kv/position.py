@@ -13,6 +13,9 @@ from typing import Final
 from raftcache.errors import InvalidRequest
 from raftcache.kv.slots import SLOT_COUNT
 
+SPANS_PER_RANGE_MAX: Final = 16
+"""A range has one span, or one for each shard that was merged into it. Each costs memory, and time for every event."""
+
 _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BQI")
 _SPAN: Final = struct.Struct(">HHQ")
@@ -65,6 +68,8 @@ class Position:
         ]
         if sum([hi - lo for lo, hi, _ in cut]) != sum([hi - lo for lo, hi in ranges]):
             raise bad_position("comes from a watch of other keys")
+        if len(cut) > SPANS_PER_RANGE_MAX * len(ranges):
+            raise bad_position("does not fit the shards of this cluster")
         return cut
 
     def advance(self, slot: int, revision: int) -> None:

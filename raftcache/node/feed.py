@@ -44,7 +44,7 @@ class Feed:
         self.shard = shard
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
-        self.unconfirmed: list[Cursor] = []
+        self.unconfirmed: dict[Cursor, None] = {}
         """For the next question to the leader."""
         self.confirming = False
         self.joining: list[Cursor] = []
@@ -129,12 +129,14 @@ class Feed:
     def _deliver(self, page: Page) -> Iterator[int]:
         for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
             cohort = self._cohorts.pop(revision)
-            for audience, changes in cohort.sort_out(page.changes).items():
-                events = Events(self.shard, changes)
-                for cursor in list(audience.cursors):
-                    if cursor.cohort is cohort:
-                        self._tell(cursor, cursor.unseen(events), page.through)
-                        yield WATCHER_COST
+            for audiences, changes in cohort.sort_out(page.changes):
+                for audience in audiences:
+                    events = Events(self.shard, [change for change in changes if audience.selection.matches(change)])
+                    yield len(changes)
+                    for cursor in list(audience.cursors) if events.changes else []:
+                        if cursor.cohort is cohort:
+                            self._tell(cursor, cursor.unseen(events), page.through)
+                            yield WATCHER_COST
             cohort.revision = page.through
             self._merge(cohort)
             yield WATCHER_COST + len(page.changes)

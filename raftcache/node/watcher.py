@@ -189,16 +189,12 @@ class Cohort:
             cursor for found in self._by_stem.values() for audience in found.values() for cursor in audience.cursors
         ]
 
-    def sort_out(self, changes: list[Change]) -> dict[Audience, list[Change]]:
-        """Who is to be told which of the changes after the cohort's revision."""
-        shares: dict[Audience, list[Change]] = {}
+    def sort_out(self, changes: list[Change]) -> list[tuple[list[Audience], list[Change]]]:
+        """For each stem: its audiences, and its changes after the cohort's revision."""
+        shares: dict[bytes, list[Change]] = {}
         for change in changes:
-            if change.revision <= self.revision:
-                continue
-            for length in self._stem_lengths:
-                found = self._by_stem.get(change.key[:length]) if length <= len(change.key) else None
-                if found is not None:
-                    for audience in found.values():
-                        if audience.selection.matches(change):
-                            shares.setdefault(audience, []).append(change)
-        return shares
+            if change.revision > self.revision:
+                for length in self._stem_lengths:
+                    if length <= len(change.key) and (stem := change.key[:length]) in self._by_stem:
+                        shares.setdefault(stem, []).append(change)
+        return [(list(self._by_stem[stem].values()), share) for stem, share in shares.items()]

@@ -96,7 +96,7 @@ class Watches:
         for cursor in watcher.cursors:
             feed = self._feed_of(cursor.shard)
             feed.watchers[watcher] = None
-            feed.unconfirmed.append(cursor)
+            feed.unconfirmed[cursor] = None
             self._ask_revision(feed)
         return watcher
 
@@ -117,6 +117,7 @@ class Watches:
         for cursor in watcher.cursors:
             feed = self._feeds[cursor.shard]
             cursor.leave()
+            feed.unconfirmed.pop(cursor, None)
             if isinstance(error, Compacted):
                 # A list that is read from now on includes everything up to here.
                 cursor.revision = feed.newest
@@ -151,8 +152,8 @@ class Watches:
     def _ask_revision(self, feed: Feed) -> None:
         if feed.confirming or not feed.unconfirmed:
             return
-        cursors = feed.unconfirmed
-        feed.unconfirmed, feed.confirming = [], True
+        cursors = list(feed.unconfirmed)
+        feed.unconfirmed, feed.confirming = {}, True
         deadline_ns = self._clock.monotonic_ns() + self._patience_ns
         request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=feed.shard)
         self._submit([request], OneReply(lambda reply: self._begin(self._confirm(feed, cursors, reply))))
