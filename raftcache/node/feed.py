@@ -24,8 +24,8 @@ from raftcache.node.watcher import Cohort, Cursor, Events, Watcher
 
 FETCHES_MAX: Final = 4
 """Pages of one shard that are asked for or wait for delivery: for the newest cohort, the oldest, and those that just were."""
-WATCHER_COST: Final = 8
-"""Work is counted in changes that are looked at. A message to one watcher counts as so many."""
+WATCHER_COST: Final = 64
+"""Work is counted in changes that are looked at, some 2.5 us each. A message to one watcher counts as so many."""
 
 
 class Feed:
@@ -91,7 +91,8 @@ class Feed:
                 return
             for after, page in found.items():
                 if isinstance(page, Page):
-                    yield from self._deliver(page)
+                    for part in page.parts():
+                        yield from self._deliver(part)
                 elif after in self._cohorts:
                     for cursor in self._cohorts[after].cursors():
                         end(cursor.watcher, page)

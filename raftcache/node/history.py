@@ -42,6 +42,18 @@ class Page:
     through: int
     changes: list[Change]
 
+    def parts(self) -> list["Page"]:
+        """The same in pages of `PAGE_BYTES`."""
+        parts, size = [Page(self.after, self.through, [])], 0
+        for change in self.changes:
+            last = parts[-1]
+            if size >= PAGE_BYTES and change.revision > last.changes[-1].revision:
+                last.through, size = last.changes[-1].revision, 0
+                parts.append(Page(last.through, self.through, []))
+            parts[-1].changes.append(change)
+            size += CHANGE_OVERHEAD_BYTES + _data_bytes(change)
+        return parts
+
 
 class History:
     """See the module. One per replica."""
@@ -72,18 +84,18 @@ class History:
         self.held_bytes -= _bytes_of(chunk)
         return _bytes_of(chunk)
 
-    def page(self, after: int, through_max: int = 0) -> Page:
-        """The next whole revisions, at most up to `through_max` if that is given."""
+    def page(self, after: int, *, through_max: int = 0, pages: int = 1) -> Page:
+        """The next whole revisions that fill so many pages, at most up to `through_max` if that is given."""
         assert after >= self.floor, f"changes after {after} are asked for, and those up to {self.floor} are gone"
         page, size = Page(after, after, []), 0
         for change in self._since(after):
-            if change.revision > page.through and (size >= PAGE_BYTES or 0 < through_max < change.revision):
+            if change.revision > page.through and (size >= pages * PAGE_BYTES or 0 < through_max < change.revision):
                 break
             page.through = change.revision
             size += CHANGE_OVERHEAD_BYTES
             if change.kind is not ChangeKind.RETIMED and not DEFAULT_NAMESPACE < change.namespace < FIRST_NAMED:
                 page.changes.append(change)
-                size += len(change.key) + len(change.old or b"") + len(change.new or b"")
+                size += _data_bytes(change)
         return page
 
     def _since(self, after: int) -> Iterator[Change]:
@@ -101,8 +113,8 @@ class Histories:
         self.silence_ns = settings.tick_ns * settings.election_timeout_ticks
         """After so long without a leader's word, another leader may take writes that nobody here knows of."""
         self.held_bytes = 0
-        self.grown: set[ShardId] = set()
-        """Shards with new changes. `Watches` empties it."""
+        self.grown: dict[ShardId, int] = {}
+        """How many new changes each shard has. `Watches` empties it."""
         self._bytes_max = settings.watch_history_bytes
         self._clock = surroundings.clock
         self._places = places
@@ -124,7 +136,7 @@ class Histories:
         def on_changes(index: Index, changes: Changes) -> None:
             if self._by_shard.get(shard) is history:
                 self.held_bytes += history.add(changes)
-                self.grown.add(shard)
+                self.grown[shard] = self.grown.get(shard, 0) + len(changes)
 
         machine.subscribe(on_changes)
 
@@ -157,6 +169,10 @@ class Histories:
     def _forget(self, shard: ShardId) -> None:
         if shard in self._by_shard:
             self.held_bytes -= self._by_shard.pop(shard).held_bytes
+
+
+def _data_bytes(change: Change) -> int:
+    return len(change.key) + len(change.old or b"") + len(change.new or b"")
 
 
 def _bytes_of(changes: Changes) -> int:

@@ -27,6 +27,8 @@ from raftcache.node.surroundings import Surroundings
 
 WATCHED_TICKS: Final = 30
 """For how long a leader pushes commits when asked to. It is asked three times as often."""
+PAGES_PER_ANSWER: Final = 8
+"""A node falls behind a shard that writes more than this in a round trip: some 2,000 overwrites of 100 bytes."""
 
 _QUESTION: Final = struct.Struct("<IQQQ")
 _RANGE: Final = struct.Struct("<HH")
@@ -141,7 +143,7 @@ class HistoryExchange:
             self.want_commits(shard)
             self._waiting.setdefault(shard, []).append((question, respond))
         else:
-            page = history.page(after, through)
+            page = history.page(after, through_max=through, pages=PAGES_PER_ANSWER)
             data = _encode(page.changes)
             head = _ANSWER.pack(page.through, self._histories.age_ns(shard), len(data))
             respond(head + data[offset : offset + self._settings.frame_bytes_max // 2])

@@ -32,6 +32,8 @@ CURSORS_MAX: Final = 200_000
 """A watcher of one key has one, any other has one for each shard: room for 10,000 prefixes over 16 shards."""
 COST_PER_TURN: Final = 32 * WATCHER_COST
 """A write to one of many connections takes 160 us, so 32 hold the event loop for 5 ms."""
+COST_PER_APPLIED: Final = 3
+"""More for each change that the turn has applied, or writers would outrun watchers: to sort it, to send it, and to catch up."""
 PAUSE_NS_MAX: Final = 10_000 * MS
 """A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
 
@@ -192,13 +194,14 @@ class Watches:
 
     def turn(self) -> None:
         """Passes on what was applied, as far as one turn may."""
+        spent, budget = 0, COST_PER_TURN
         while self.histories.grown:
-            shard = self.histories.grown.pop()
+            shard, applied = self.histories.grown.popitem()
+            budget += applied * COST_PER_APPLIED
             self.exchange.release(shard)
             if shard in self._feeds:
                 self._enlist(self._feeds[shard])
-        spent = 0
-        while self._work and spent < COST_PER_TURN:
+        while self._work and spent < budget:
             cost = next(self._work[0], None)
             if cost is None:
                 self._work.popleft()

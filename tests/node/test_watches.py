@@ -159,7 +159,7 @@ def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pyte
     served = set()
     while node.scheduler.step():
         served.add(sum(len(stream.unread) for stream in streams))
-    assert ({32, 64, 96, 100}, [1]) == (served - {0}, encoded)
+    assert ({33, 65, 97, 100}, [1]) == (served - {0}, encoded)
 
 
 def test_progress_marks_pass_what_is_not_shown() -> None:
