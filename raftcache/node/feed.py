@@ -122,6 +122,8 @@ class Feed:
             if isinstance(answer, Page):
                 self._level_ns = max(self._level_ns, self._clock.monotonic_ns() - age_ns)
                 self.newest = max(self.newest, answer.through)
+            elif isinstance(answer, Compacted):
+                self.newest = max(self.newest, int(answer.metadata["revision"]))
             self._wake(self)
 
         self._asked[after] = None

@@ -1,7 +1,8 @@
 """Pages of history between nodes: for a shard that has no replica here, or whose history here begins too late.
 
     question   shard u32 | after u64 | through u64 | offset u64 | slot ranges: lo u16, hi u16
-    answer     through u64 | age in ns u64 | bytes of the page u64 | a piece of it       or `_GONE`; or nothing: ask elsewhere
+    answer     through u64 | age in ns u64 | bytes of the page u64 | a piece of it
+               or, if the page is gone, the newest revision u64; or nothing: ask elsewhere
     page       changes: kind u8 | namespace u32 | revision u64 | three lengths u32 | key | old | new
 
 Rules of this file:
@@ -35,7 +36,7 @@ _RANGE: Final = struct.Struct("<HH")
 _ANSWER: Final = struct.Struct("<QQQ")
 _CHANGE: Final = struct.Struct("<BIQIII")
 _SHARD: Final = struct.Struct("<I")
-_GONE: Final = b"\0"
+_GONE: Final = struct.Struct("<Q")
 
 OnPage = Callable[[Page | RaftCacheError, int], None]
 """Takes a page and its replica's age in nanoseconds; or `Compacted`, or `Unavailable`."""
@@ -53,6 +54,8 @@ class _Fetch:
     """Still to be asked, in this order."""
     gone: bool
     """Whether some replica no longer has the page."""
+    newest: int = 0
+    """The highest revision of those replicas."""
     through: int = 0
     data: bytes = b""
 
@@ -110,7 +113,8 @@ class HistoryExchange:
     def _on_answer(self, fetch: _Fetch, answer: bytes | RaftCacheError) -> None:
         if isinstance(answer, RaftCacheError) or len(answer) < _ANSWER.size:
             self._failed[fetch.nodes.pop(0)] = self._ticks
-            fetch.gone = fetch.gone or (isinstance(answer, bytes) and answer == _GONE)
+            if isinstance(answer, bytes) and len(answer) == _GONE.size:
+                fetch.gone, fetch.newest = True, max(fetch.newest, _GONE.unpack(answer)[0])
             fetch.through, fetch.data = 0, b""
         else:
             fetch.through, age_ns, size = _ANSWER.unpack_from(answer)
@@ -138,7 +142,7 @@ class HistoryExchange:
         if history is None or history.revision < through:
             respond(b"")
         elif after < history.floor:
-            respond(_GONE)
+            respond(_GONE.pack(history.revision))
         elif may_wait and after >= history.revision:
             self.want_commits(shard)
             self._waiting.setdefault(shard, []).append((question, respond))
@@ -176,7 +180,7 @@ def _compacted(fetch: _Fetch) -> Compacted:
     return Compacted(
         f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes): "
         "list the keys again, then watch from the position that comes with this error",
-        metadata={"shard": str(fetch.shard)},
+        metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest, fetch.after))},
     )
 
 
