@@ -20,7 +20,6 @@ from raftcache.client.ops import entry_of
 from raftcache.client.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream
-from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest
 from raftcache.kv.position import Position
 from raftcache.kv.slots import slot_of
@@ -105,6 +104,14 @@ class _Inbox:
             raise ClientClosed("the watch is not open: use it in a `with` block")
         return self._taken == len(self._events)
 
+    async def _news(self, channels: Channels) -> list[watch_pb2.WatchResponse]:
+        """The confirmation, or the next events. Passes progress marks: they would pile up before a user who polls seldom."""
+        while True:
+            responses = await self._stream.read(channels)
+            if responses[0].events or not self._entered:
+                return responses
+            self._after = responses[-1].position
+
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
         self._events = [_event_of(event, response.shard) for response in responses for event in response.events]
         self._taken, self._before, self._after = 0, self._after, responses[-1].position
@@ -141,11 +148,9 @@ class Watch(_Inbox):
 
         Raises: `Compacted`; `Unavailable` if no node has served the watch for its own timeout: ask again to keep trying.
         """
-        now_ns = self._driver.core.clock.monotonic_ns
-        began_ns = now_ns()
         with suppress(TimeoutError):
-            while self._is_empty():
-                self._read(None if timeout is None else timeout - (now_ns() - began_ns) / NS_PER_SECOND)
+            if self._is_empty():
+                self._read(timeout)
             return self._take()
         return None
 
@@ -188,7 +193,7 @@ class Watch(_Inbox):
 
     def _read(self, timeout: float | None) -> None:
         """Raises: `TimeoutError`; the read then goes on, for the next call."""
-        reading = self._reading = self._reading or self._driver.transport.begin(self._stream.read)
+        reading = self._reading = self._reading or self._driver.transport.begin(self._news)
         try:
             reading.exception(timeout)
         except CancelledError:
@@ -257,7 +262,7 @@ class AsyncWatch(_Inbox):
         return self._take()
 
     async def _read(self) -> None:
-        self._fill(await self._stream.read(await self._driver.transport.channels()))
+        self._fill(await self._news(await self._driver.transport.channels()))
 
 
 def _event_of(message: watch_pb2.WatchEvent, shard: int) -> Event:

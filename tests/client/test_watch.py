@@ -30,6 +30,19 @@ def test_events_tell_what_happened(client: Client, name: str) -> None:
     assert [("put", b"1", None), ("delete", None, b"1"), ("put", b"2", None), ("expired", None, b"2")] == told
 
 
+def test_progress_marks_do_not_queue_before_events(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program may poll less often than they come."""
+    monkeypatch.setattr("raftcache.client.watch.PROGRESS_MS", 1)
+    with client.watch(name) as watch:
+        position = watch.position
+        assert watch.get(timeout=0) is None
+        client.put(f"{{{name}}}other", b"")
+        wait_until(lambda: watch.position != position, "a progress mark")
+        client.put(name, b"1")
+        wait_until(watch._reading.done, "the event")
+        assert b"1" == watch.get(timeout=0).value
+
+
 async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
     """Programs put timeouts around their waits."""
     keys = {f"{name}{number}".encode() for number in range(10)}
