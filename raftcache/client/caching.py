@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from string import Formatter
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 from uuid import UUID
 
@@ -77,7 +78,7 @@ def cached(
 
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
-            raise TypeError(f"{function.__qualname__}: `def` is cached with a Client, `async def` with an AsyncClient")
+            raise TypeError(f"{function!r}: `def` is cached with a Client, `async def` with an AsyncClient")
         cache = _FunctionCache(function, policy, key, tags, fail_open=fail_open)
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
         # A real function, so that it works as a method and frameworks see whether to await it.
@@ -100,10 +101,10 @@ class _FunctionCache:
         *,
         fail_open: bool,
     ) -> None:
-        if key is None and function.__name__ == "<lambda>":
-            raise TypeError("a lambda has no name to make keys of: give `key`")
+        if key is None and (inspect.ismethod(function) or getattr(function, "__name__", "<lambda>") == "<lambda>"):
+            raise TypeError("a lambda, a partial or a bound method has no name of its own to make keys of: give `key`")
         self._function = function
-        self._name = f"{function.__module__}.{function.__qualname__}"
+        self._name = f"{function.__module__}.{getattr(function, '__qualname__', type(function).__name__)}"
         self._signature = inspect.signature(function)
         self._policy = policy
         self._key = key
@@ -116,10 +117,10 @@ class _FunctionCache:
         def call(*args: Any, **kwargs: Any) -> Any:
             driver = client._here()
             memo = self._memo(driver.core, args, kwargs)
-            hit = driver.run(self._forgiving(memo.look()))
-            if hit is not None:
-                return hit.value
             try:
+                hit = driver.run(self._forgiving(memo.look()))
+                if hit is not None:
+                    return hit.value
                 return driver.run(self._keep(memo, self._function(*args, **kwargs)))
             finally:
                 driver.run(memo.release())
@@ -136,10 +137,10 @@ class _FunctionCache:
         async def call(*args: Any, **kwargs: Any) -> Any:
             driver = client._here()
             memo = self._memo(driver.core, args, kwargs)
-            hit = await driver.run(self._forgiving(memo.look()))
-            if hit is not None:
-                return hit.value
             try:
+                hit = await driver.run(self._forgiving(memo.look()))
+                if hit is not None:
+                    return hit.value
                 return await driver.run(self._keep(memo, await self._function(*args, **kwargs)))
             finally:
                 await driver.run(memo.release())
@@ -158,11 +159,11 @@ class _FunctionCache:
         elif callable(self._key):
             key = self._key(*bound.args, **bound.kwargs)
         else:
-            key = self._key.format_map(bound.arguments)
+            key = _TEMPLATES.vformat(self._key, (), bound.arguments)
         if callable(self._tags):
             tags = _listed(self._tags(*bound.args, **bound.kwargs))
         else:
-            tags = [tag.format_map(bound.arguments) for tag in self._tags]
+            tags = [_TEMPLATES.vformat(tag, (), bound.arguments) for tag in self._tags]
         return Memo(core, self._policy, key, tags)
 
     def _keep(self, memo: Memo, result: Any) -> Flow[Any]:
@@ -182,6 +183,21 @@ class _FunctionCache:
                 raise
             _LOG.warning("%s runs without its cache: %s", self._name, error)
             return None
+
+
+class _Templates(Formatter):
+    """Refuses an object that prints as its address: the next object at that address would get its results."""
+
+    def convert_field(self, value: object, conversion: str | None) -> Any:
+        converted = super().convert_field(value, conversion)
+        if str(converted) == object.__repr__(value):
+            raise TypeError(
+                f"cached cannot make a key or tag of a {type(value).__name__}: name a field, as in {{user.id}}"
+            )
+        return converted
+
+
+_TEMPLATES = _Templates()
 
 
 def _listed(tags: Iterable[str]) -> list[str]:

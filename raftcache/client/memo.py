@@ -5,7 +5,7 @@
     cached-tag:TAG       a random token
 
 Rules of this file:
-- invalidating a key deletes result and claim together. A result is stored only while the claim has the token that it had before
+- invalidating a key deletes its claim, then its result. A result is stored only while the claim has the token that it had before
   the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache at Facebook", 3.2.1);
 - invalidating a tag deletes its token. Tags lie in other slots, so they are checked on every read: the seal is a hash of the
   tokens as they were before the computation;
@@ -39,6 +39,8 @@ POLL_SECONDS_MIN = 0.005
 POLL_SECONDS_MAX = 0.2
 """Pauses of a waiting caller double: it adds little to a short computation, and asks five times a second during a long one."""
 TOKEN_BYTES = 16
+TURNS_MAX = 2
+"""Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
 
 _HEAD = Struct(">16sd?")
 """Seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
@@ -71,12 +73,11 @@ class Claim:
     """The right to store a result."""
 
     token: bytes
-    revision: int
     seal: bytes
 
 
 class Memo:
-    """One call of a cached function: `look`, and after a miss `store` or `release`."""
+    """One call of a cached function: `look`, after a miss `store`, and always `release`."""
 
     def __init__(self, core: Core, policy: Policy, key: str, tags: list[str]) -> None:
         self._core = core
@@ -85,12 +86,15 @@ class Memo:
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag) for tag in tags})
         self._claim: Claim | None = None
+        self._undo: ops.Operation[Any] | None = None
+        """Removes the claim that this caller has, or may have."""
+        self._turns: set[int] = set()
+        """Revisions of the claims that it has waited for."""
 
     def look(self) -> Flow[Hit | None]:
         """The result, after waiting for another caller if need be. None: this caller is to compute it."""
         clock, pause = self._core.clock, POLL_SECONDS_MIN
-        # Time for one caller to die and the next to succeed. Without a bound, callers of a failing function would queue up.
-        give_up_ns = clock.monotonic_ns() + 2 * self._policy.compute_timeout * NS_PER_SECOND
+        give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
         while True:
             entry, *tags = yield from get_many(self._core, [self._key, *self._tag_keys], consistency="linearizable")
             hit = self._hit(entry, tags)
@@ -98,7 +102,7 @@ class Memo:
                 return hit
             if (yield from self._try_claim(entry)):
                 return None
-            if hit is not None or clock.monotonic_ns() >= give_up_ns:
+            if hit is not None or len(self._turns) > TURNS_MAX or clock.monotonic_ns() >= give_up_ns:
                 return hit
             yield Pause(pause)
             pause = min(2 * pause, POLL_SECONDS_MAX)
@@ -113,19 +117,18 @@ class Memo:
         put = ops.put(self._key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from run_operation(self._core, store, None)
-        self._claim = None
+        self._undo = None
 
     def release(self) -> Flow[None]:
         """Lets the next caller compute, if nothing was stored. Where that fails, the claim becomes overdue by itself."""
-        if self._claim is not None:
+        if self._undo is not None:
             with suppress(RaftCacheError):
-                yield from run_operation(
-                    self._core, ops.delete(self._claim_key, if_revision=self._claim.revision), None
-                )
+                yield from run_operation(self._core, self._undo, None)
 
     def invalidate(self) -> Flow[None]:
-        """Drops the result, and any that is being computed."""
-        yield from run_operation(self._core, ops.txn(then=[ops.delete(self._key), ops.delete(self._claim_key)]), None)
+        """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
+        for key in (self._claim_key, self._key):
+            yield from run_operation(self._core, ops.delete(key), None)
 
     def _hit(self, entry: Entry | None, tags: list[Entry | None]) -> Hit | None:
         if entry is None or len(entry.value) < _HEAD.size:
@@ -143,6 +146,7 @@ class Memo:
         """Fails if another caller computes, or has replaced `entry` since."""
         held = yield from run_operation(self._core, ops.get(self._claim_key), None, "linearizable")
         if held is not None and held.ttl > OVERDUE_SECONDS:
+            self._turns.add(held.revision)
             return False
         seal = self._seal((yield from self._tag_tokens()))
         token = os.urandom(TOKEN_BYTES) if held is None else held.value
@@ -151,9 +155,12 @@ class Memo:
             when.revision(self._claim_key) == (0 if held is None else held.revision),
         ]
         put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS)
+        # A caller that is cancelled now never hears whether it has the claim.
+        self._undo = ops.txn([when.value(self._claim_key) == token], [ops.delete(self._claim_key)])
         taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
+        self._undo = ops.delete(self._claim_key, if_revision=taken.revision) if taken else None
         if taken:
-            self._claim = Claim(token, taken.revision, seal)
+            self._claim = Claim(token, seal)
         return taken.succeeded
 
     def _tag_tokens(self) -> Flow[list[bytes]]:

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from threading import Event, get_ident
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 
 from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs
 from raftcache.client import memo
-from raftcache.client.steps import Pause
+from raftcache.client.steps import Flow, Pause
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
@@ -214,3 +215,65 @@ async def test_a_cancelled_coroutine_hands_the_computation_on(cluster: Cluster, 
         await load.invalidate()
         assert 1 == await load()
         assert inspect.iscoroutinefunction(load)
+
+
+def after_requests(monkeypatch: pytest.MonkeyPatch, then: Callable[[str], object]) -> None:
+    """Calls `then` with the kind of each single request, before its caller has the answer."""
+    run_operation = memo.run_operation
+
+    def run(core: Any, operation: Any, *others: Any) -> Flow[Any]:
+        result = yield from run_operation(core, operation, *others)
+        then(type(operation.message).__name__)
+        return result
+
+    monkeypatch.setattr(memo, "run_operation", run)
+
+
+def test_a_caller_that_is_cancelled_while_it_claims_holds_up_nobody(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cluster has stored its claim."""
+
+    def cancel(_: str) -> None:
+        if client.get(CLAIM):
+            raise asyncio.CancelledError
+
+    after_requests(monkeypatch, cancel)
+    with pytest.raises(asyncio.CancelledError):
+        call(client, lambda: 1)
+    assert client.get(CLAIM) is None
+
+
+def test_an_invalidation_only_deletes(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full shard goes on serving hits, and takes nothing else. The claim goes first, or its result could slip in."""
+    client.put(CLAIM, b"token")
+    seen = []
+    after_requests(monkeypatch, lambda kind: seen.append((kind, client.get(CLAIM))))
+    cached(client, ttl=1, key="k")(lambda: 1).invalidate()
+    assert [("DeleteRequest", None)] * 2 == seen
+
+
+def test_callers_do_not_queue_up_for_a_result_that_is_never_stored(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be too large. Each time another caller is first to claim it."""
+    tokens = [b"a", b"b", b"c"]
+
+    def pass_on(_: float) -> Pause:
+        client.put(CLAIM, tokens.pop(), ttl=2 * HOUR)
+        return Pause(0)
+
+    pass_on(0)
+    monkeypatch.setattr(memo, "Pause", pass_on)
+    assert ("own", []) == (call(client, lambda: "own"), tokens)
+
+
+def test_no_key_mistakes_one_object_for_another(client: Client) -> None:
+    """Addresses are used again, and the methods of two objects have one name."""
+    for options in ({"key": "{user}"}, {"key": "k", "tags": ["{user!r}"]}):
+        with pytest.raises(TypeError, match="name a field"):
+            cached(client, ttl=1, **options)(lambda user: 1)(object())
+    for function in (Event().is_set, partial(abs, -1)):
+        with pytest.raises(TypeError, match="give `key`"):
+            cached(client, ttl=1)(function)
+    assert 1 == call(client, partial(abs, -1))
