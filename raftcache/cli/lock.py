@@ -7,7 +7,9 @@ import os
 import signal
 import socket
 import subprocess
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from threading import Event
 from typing import TYPE_CHECKING
 
@@ -27,6 +29,10 @@ GRACE = 0.05
 LOOK_SECONDS = 0.02
 SIGNALLED = 128
 """Plus its number: how shells report the end by a signal."""
+TYPED = (signal.SIGINT, signal.SIGQUIT)
+"""A terminal sends these to its whole process group."""
+PASSED_ON = (*TYPED, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+"""Each would end this process, and leave the program running without the lock."""
 
 
 @click.command()
@@ -66,6 +72,8 @@ def lock(
     with (
         reported(writes=False),
         Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
+        # A waiter that is stopped leaves the queue.
+        _handling((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNALLED + number)),
     ):
         if not command:
             _show(name, client.lock_holder(name), output)
@@ -102,21 +110,27 @@ def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
     apart = not os.isatty(0)
-    try:
-        program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
-    except OSError as error:
-        raise Failure(f"{command[0]} cannot be run: {error.strerror}", code=Exit.USAGE) from error
+    received: list[int] = []
 
-    def send(number: int, _: object = None) -> None:
+    def send(number: int) -> None:
         if apart:
             with suppress(ProcessLookupError):
                 os.killpg(program.pid, number)
-        elif number != signal.SIGINT:  # The terminal has sent it that.
+        elif number not in TYPED:
             program.send_signal(number)
 
-    handlers = {number: signal.signal(number, send) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-    try:
+    # Ctrl-Z would stop the renewals, and not a program that is apart.
+    with (
+        _handling(PASSED_ON, lambda number, _: received.append(number)),
+        _handling([signal.SIGTSTP] if apart else [], lambda *_: None),
+    ):
+        try:
+            program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
+        except OSError as error:
+            raise Failure(f"{command[0]} cannot be run: {error.strerror}", code=Exit.USAGE) from error
         while program.poll() is None:
+            while received:
+                send(received.pop(0))
             if held.lost.wait(LOOK_SECONDS):
                 send(signal.SIGTERM)
                 with suppress(subprocess.TimeoutExpired):
@@ -124,6 +138,16 @@ def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -
                 send(signal.SIGKILL)
                 break
         return program.wait()
+
+
+@contextmanager
+def _handling(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Signals that are ignored, as under nohup, stay so."""
+    before = {
+        number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN
+    }
+    try:
+        yield
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for number, previous in before.items():
+            signal.signal(number, previous)

@@ -4,7 +4,13 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from typing import Any, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
@@ -15,8 +21,12 @@ from raftcache.client.leases import Lease, Lock, next_holder
 from raftcache.client.options import DEFAULT_LEASE_TTL
 from raftcache.client.results import Holder
 from raftcache.client.sync_driver import SyncDriver
+from raftcache.errors import RaftCacheError
 
 Held = TypeVar("Held", bound=Lease[Any])
+
+LINGER_SECONDS = 1.0
+"""Many times what a write takes, and all that an outage adds to a cancellation."""
 
 
 @contextmanager
@@ -24,6 +34,7 @@ def hold(driver: SyncDriver, held: Held, *, ensure: bool = False) -> Iterator[He
     """Acquires, keeps and releases. `ensure`: a block that ends well raises if it has lost what it held."""
     keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
     try:
+        driver.run(held.asking())
         driver.run(held.acquiring())
         keeper.start()
         yield held
@@ -41,6 +52,7 @@ def hold(driver: SyncDriver, held: Held, *, ensure: bool = False) -> Iterator[He
 async def hold_async(driver: AsyncDriver, held: Held, *, ensure: bool = False) -> AsyncIterator[Held]:
     """As `hold`."""
     try:
+        await _ask(driver, held)
         await driver.run(held.acquiring())
         # A TaskGroup would wrap what the caller's block raises.
         keeper = driver.loop.create_task(driver.run(held.keeping()), name="raftcache-keep-alive")
@@ -53,6 +65,18 @@ async def hold_async(driver: AsyncDriver, held: Held, *, ensure: bool = False) -
             await asyncio.wait([keeper])
     finally:
         await driver.run(held.releasing())
+
+
+async def _ask(driver: AsyncDriver, held: Lease[Any]) -> None:
+    """A cancelled task lingers for the answer: a claim that nobody knows of blocks its lock for a whole TTL."""
+    asking = driver.loop.create_task(driver.run(held.asking()), name="raftcache-grant")
+    try:
+        await asyncio.wait([asking])
+    except asyncio.CancelledError:
+        with suppress(TimeoutError, RaftCacheError):
+            await asyncio.wait_for(asking, LINGER_SECONDS)
+        raise
+    asking.result()
 
 
 class Election:

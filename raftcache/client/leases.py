@@ -99,11 +99,14 @@ class Lease(Generic[Signal]):
         if self.lost.is_set():
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
 
-    def acquiring(self) -> Flow[None]:
-        """Before the block."""
+    def asking(self) -> Flow[None]:
+        """The first request. Without its answer nobody can revoke what it was granted."""
         self._renewed_at = self._now()
         request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
         self.id = (yield from self._ask(request, once=True)).lease
+
+    def acquiring(self) -> Flow[None]:
+        """After `asking`, before the block."""
         if self._due_in() <= 0:
             yield from self._renew(None)
         self.ensure()
@@ -163,6 +166,8 @@ class Lock(Lease[Signal]):
         self.token = 0
         self._wait = math.inf if wait is None or wait == math.inf else seconds("wait", wait)
         self._value = value.encode() if isinstance(value, str) else value
+        self._holder: Holder | None = None
+        """By the last answer."""
 
     @property
     def guard(self) -> Guard:
@@ -176,8 +181,7 @@ class Lock(Lease[Signal]):
 
     def acquiring(self) -> Flow[None]:
         """Once the cluster has answered, a waiter outlasts its outages, and queues again if its claim has expired."""
-        give_up_at = self._now() + self._wait
-        answer = yield from self._claim()
+        give_up_at = self._renewed_at + self._wait
         while True:
             try:
                 if self.id and self._due_in() <= 0:
@@ -185,12 +189,12 @@ class Lock(Lease[Signal]):
                 if self.token:
                     break
                 if self._now() >= give_up_at:
-                    raise LockHeld(f"somebody else holds the lock {self._key!r}", holder=holder_of(answer))
+                    raise LockHeld(f"somebody else holds the lock {self._key!r}", holder=self._holder)
                 if self.id:
-                    answer = yield from self._observe(give_up_at)
+                    yield from self._observe(give_up_at)
                 else:
                     yield Pause(max(0.0, min(WAIT_SECONDS_MAX, give_up_at - self._now())))
-                    answer = yield from self._claim()
+                    yield from self.asking()
             except LeaseExpired:
                 if self.token:
                     self._lost.set()
@@ -201,16 +205,16 @@ class Lock(Lease[Signal]):
                     raise
         self.ensure()
 
-    def _claim(self) -> Flow[Any]:
+    def asking(self) -> Flow[None]:
+        """Joins the queue."""
         self._renewed_at = self._now()
         request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
-        answer = yield from self._ask(request, once=True)
-        self.id, self.token = answer.lease, answer.token
-        return answer
+        self._learn((yield from self._ask(request, once=True)))
 
-    def _observe(self, give_up_at: float) -> Flow[Any]:
+    def _observe(self, give_up_at: float) -> Flow[None]:
         wait = max(0.0, min(WAIT_SECONDS_MAX, self._due_in(), give_up_at - self._now()))
         request = lease_pb2.ObserveLockRequest(name=self._key, lease=self.id, wait_ms=math.ceil(wait * 1000))
-        answer = yield from self._ask(request)
-        self.id, self.token = answer.lease, answer.token
-        return answer
+        self._learn((yield from self._ask(request)))
+
+    def _learn(self, answer: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
+        self.id, self.token, self._holder = answer.lease, answer.token, holder_of(answer)

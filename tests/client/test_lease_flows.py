@@ -14,6 +14,7 @@ SILENCE = overdue("a node", sent=True)
 
 def acquired(script: Scripted) -> Lock[Event]:
     lock = Lock(script.core, Event(), "name", 15, None, b"")
+    script.run(lock.asking())
     script.run(lock.acquiring())
     return lock
 

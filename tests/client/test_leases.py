@@ -2,6 +2,9 @@
 
 import asyncio
 import json
+import os
+import signal
+import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
@@ -186,3 +189,41 @@ def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) 
         f"rc.revoke_lease(rc.lock_holder({name!r}).lease); signal.pause()"
     )
     assert Exit.UNKNOWN == typed(cluster, "lock", name, "--ttl", "2s", "--", sys.executable, "-c", program).exit_code
+
+
+def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: Client, name: str) -> None:
+    """A waiter ends in good order, and a holder passes the signal on (Consul #1210)."""
+    words = [sys.executable, "-m", "raftcache.cli", "--timeout", "60s", "lock", name, "--ttl", "10m", "--", "cat"]
+    options = {"env": os.environ | {"RAFTCACHE_ENDPOINTS": cluster.endpoints}, "stdin": subprocess.PIPE}
+    with subprocess.Popen(words, **options) as holder:
+        next(filter(None, client.election(name).observe()))
+        with subprocess.Popen(words, **options) as waiter:
+            while not client.lock_holder(name).waiting:
+                assert waiter.poll() is None
+            waiter.terminate()
+        holder.send_signal(signal.SIGUSR1)
+        assert (128 + signal.SIGTERM, 128 + signal.SIGUSR1) == (waiter.wait(), holder.wait())
+
+
+async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
+    rc: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cluster has granted it, and the answer is on its way."""
+    transport = rc._here().transport
+    call = transport.call
+
+    async def cancelling(step: object) -> object:
+        answer = await call(step)
+        if getattr(answer, "token", 0):
+            task.cancel()
+            await asyncio.sleep(0)
+        return answer
+
+    async def work() -> None:
+        async with rc.lock(name, ttl=LONG):
+            pytest.fail("it was cancelled")
+
+    monkeypatch.setattr(transport, "call", cancelling)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(work(), name="work")
+    assert await rc.lock_holder(name) is None

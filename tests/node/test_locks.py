@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raftcache.errors import Fenced, LeaseExpired
+from raftcache.errors import Fenced, LeaseExpired, StorageFull
 from raftcache.kv.leases import LEASES, token_of
 from raftcache.kv.operations import GetLease, KeepAlive, Lock, ObserveLock, Operation, Put, PutMany, RevokeLease
 from raftcache.node.settings import MS
@@ -85,3 +85,20 @@ def test_expired_leases_are_removed_before_expired_keys(nodes: Nodes) -> None:
     nodes[1].replica().machine.subscribe(lambda _, changes: removed.extend(changes.namespaces))
     pass_ms(nodes, 1_000)
     assert [LEASES] * 200 + [0] * 200 == [namespace for namespace in removed if namespace in (0, LEASES)]
+
+
+@pytest.mark.parametrize("full", ["disk", "shard"])
+def test_locks_are_renewed_and_pass_on_without_room(nodes: Nodes, full: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By release and by expiry. Only new claims are refused."""
+    first, _, third = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
+    if full == "shard":
+        monkeypatch.setattr("raftcache.storage.state.StateStore.space", lambda _: (950, 1000))
+    else:
+        for node in nodes:
+            node.disk_free = 0
+    pass_ms(nodes, 2_000)
+    assert isinstance(answer(nodes, nodes[2], Lock(b"l", 1)), StorageFull)
+    assert 3_000 == answer(nodes, nodes[2], KeepAlive(first)).left_ms
+    pass_ms(nodes, 2_000)
+    assert answer(nodes, nodes[2], RevokeLease(first)).deleted
+    assert third == answer(nodes, nodes[2], ObserveLock(b"l")).holder
