@@ -93,7 +93,7 @@ class Evaluation:
 
     def commit(self) -> None:
         """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""
-        members = self._members()
+        self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
         if self._keys.rankings:
             for key, entry in self._stored.items():
@@ -105,15 +105,14 @@ class Evaluation:
         for key, lifetime in lifetimes.items():
             if key not in writes:
                 self._keys.retime(key, self._namespace, lifetime)
-        for lease, listed in members.items():
-            self._keys.note(leases.key_of(lease), leases.MEMBERS, listed)
         if self._fence is not None:
             leases.raise_fence(self._keys, *self._fence)
 
-    def _members(self) -> dict[int, bytes]:
-        """The new lists of the leases that gain keys. Raises: as `commit`."""
+    def _check_leases(self) -> None:
+        """Those that gain keys must live, and have room. Raises: as `commit`."""
         joining: dict[int, list[leases.Member]] = {}
         for key, lifetime in self._lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
                 joining.setdefault(lifetime.lease, []).append((self._namespace, key))
-        return {lease: leases.members_with(self._keys, lease, keys) for lease, keys in joining.items()}
+        for lease, keys in joining.items():
+            leases.check_room(self._keys, lease, keys)

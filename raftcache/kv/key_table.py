@@ -2,7 +2,7 @@
 
 Rules of this file:
 - `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
-  that prove absence, the usage of namespaces, the expiry index, the rankings, and the list of changes for subscribers (`changes.py`);
+  that prove absence, the usage of namespaces, the expiry index, the rankings, the members of leases, and the list of changes for subscribers (`changes.py`);
 - an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
 - no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
 
@@ -361,6 +361,7 @@ class KeyTable:
         if used is None:
             used = self.usage[namespace] = Usage()
         total, added, old_expiry_ms, new_expiry_ms = page.sums[at], 0, 0, 0
+        old_lease = new_lease = 0
         if old is None:
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
             self.fingerprints.add(record_key)
@@ -368,7 +369,8 @@ class KeyTable:
         else:
             total -= _number(old[-HASH_BYTES:])
             used.record_bytes -= record_footprint(len(key), old)
-            old_expiry_ms = expiry_of(old)
+            if old[1]:
+                old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
@@ -378,7 +380,8 @@ class KeyTable:
         else:
             total += _number(new[-HASH_BYTES:])
             used.record_bytes += record_footprint(len(key), new)
-            new_expiry_ms = expiry_of(new)
+            if new[1]:
+                new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
         page.sums[at] = total
         self.records.set(record_key, new)
         if added:
@@ -386,16 +389,19 @@ class KeyTable:
             used.keys += added
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
-        if new_expiry_ms and new is not None and lease_of(new):
+        if new_expiry_ms and new_lease:
             self.expiries.leased.add((namespace, key))
         elif old_expiry_ms and self.expiries.leased:
             self.expiries.leased.discard((namespace, key))
         if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
-            if new is None or lease_of(new):
+            if new is None or new_lease:
                 ranking.discard(key)
             else:
                 ranking.written(key)
-        if self.changes is not None:
+        if old_lease != new_lease:
+            leases.move(self, (namespace, key), old=old_lease, new=new_lease)
+        # Lists of members are long, and change with each of their keys.
+        if self.changes is not None and namespace != leases.MEMBERS:
             self.changes.add(kind, namespace, key, self.revision, old, new)
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:

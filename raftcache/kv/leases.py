@@ -2,7 +2,7 @@
 
     namespace   key                          value                                    expires
     LEASES      tag of the slot, lease id    TTL, name of its lock, value             with the lease
-    MEMBERS     the same                     the keys that were put with the lease
+    MEMBERS     the same                     the keys that have the lease
     LOCKS       the lock's name              lease ids, in the order of arrival
     FENCES      tag of the slot, hashed name the highest token that the slot has seen  after `FENCE_TTL_MS`
 
@@ -11,7 +11,7 @@ Each key hashes to the slot that it belongs to. So state hash, checkpoints, snap
 Rules of this file:
 - a lease id is the revision that granted it, and its slot. It is never used again;
 - each claim to a lock is a lease of its own, and the first living one holds the lock. Its fencing token is the revision in its id;
-- a list of members may name keys that have left the lease: a key's own record decides. So plain puts and deletes pay nothing;
+- a list of members is exact: `KeyTable` reports each key that changes its lease. So counting them reads none of their values;
 - nothing here takes a revision: records change at the revision of the command that calls.
 """
 
@@ -48,8 +48,9 @@ FENCE_TTL_MS: Final = 30 * 86_400_000
 
 _LEASE: Final = Struct(">QH")
 """TTL, bytes of the lock's name."""
-_MEMBER: Final = Struct(">IH")
-"""Namespace, bytes of the key."""
+_BORDER: Final = b"\xff\0"
+_ESCAPED: Final = b"\xff\1"
+"""A list has borders around its members, namespace u32 and key, in which 0xff is escaped. So it is searched without parsing."""
 _CRC_POLYNOMIAL: Final = 0x11021
 
 Member = tuple[int, bytes]
@@ -143,19 +144,20 @@ def grant(table: "KeyTable", slot: Slot, terms: Terms) -> int:
 
 
 def end(table: "KeyTable", lease: int, kind: ChangeKind) -> int:
-    """Remove a stored lease, its keys and its claim. Returns the number of keys that it had listed."""
+    """Remove a stored lease, its keys and its claim. Returns the number of its keys."""
     key = key_of(lease)
     entry = table.stored(key, LEASES)
     assert entry is not None, f"lease {lease} ends, and is not there"
-    count = len(_listed(table, lease))
-    for namespace, member in members(table, lease):
-        table.discard(member, namespace, kind)
-    if count:
+    listed = members(table, lease)
+    # The list goes first, or each key would rewrite it.
+    if listed:
         table.discard(key, MEMBERS, kind)
+    for namespace, member in listed:
+        table.discard(member, namespace, kind)
     table.discard(key, LEASES, kind)
     if lock := Terms.decode(entry.value).lock:
         _store_claims(table, lock, [claim for claim in claims(table, lock) if claim != lease])
-    return count
+    return len(listed)
 
 
 def expire(table: "KeyTable", keys: list[bytes]) -> None:
@@ -172,30 +174,39 @@ def expire(table: "KeyTable", keys: list[bytes]) -> None:
 
 def members(table: "KeyTable", lease: int) -> list[Member]:
     """The stored keys that have this lease, in order."""
-    found = [(namespace, table.stored(key, namespace)) for namespace, key in _listed(table, lease)]
-    return [(namespace, entry.key) for namespace, entry in found if entry is not None and entry.lease == lease]
+    found = [item.replace(_ESCAPED, b"\xff") for item in _list_of(table, lease).split(_BORDER)[1:-1]]
+    return [(int.from_bytes(item[:4]), item[4:]) for item in sorted(found)]
 
 
-def members_with(table: "KeyTable", lease: int, joining: list[Member]) -> bytes:
-    """The lease's list with more keys, to be stored. Raises: `LeaseExpired`, `InvalidRequest` if they are too many."""
+def check_room(table: "KeyTable", lease: int, joining: list[Member]) -> None:
+    """Raises: `LeaseExpired`, `InvalidRequest` if the lease would have too many keys."""
     living(table, lease)
-    listed = {*_listed(table, lease), *joining}
-    if len(listed) > LEASE_KEYS_MAX:
-        listed = {*members(table, lease), *joining}
-    if len(listed) > LEASE_KEYS_MAX:
+    listed = _list_of(table, lease)
+    added = [member for member in joining if _BORDER + _item(member) not in listed]
+    if listed.count(_BORDER) - 1 + len(added) > LEASE_KEYS_MAX:
         raise InvalidRequest(f"a lease has at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another one")
-    return b"".join([_MEMBER.pack(namespace, len(key)) + key for namespace, key in sorted(listed)])
 
 
-def _listed(table: "KeyTable", lease: int) -> list[Member]:
+def move(table: "KeyTable", member: Member, *, old: int, new: int) -> None:
+    """A key has changed its lease; 0: none."""
+    if old and (listed := _list_of(table, old)) != _BORDER:
+        rest = listed.replace(_BORDER + _item(member), _BORDER)
+        if rest == _BORDER:
+            table.discard(key_of(old), MEMBERS, ChangeKind.DELETED)
+        else:
+            table.note(key_of(old), MEMBERS, rest)
+    if new:
+        table.note(key_of(new), MEMBERS, _list_of(table, new) + _item(member))
+
+
+def _list_of(table: "KeyTable", lease: int) -> bytes:
     entry = table.stored(key_of(lease), MEMBERS)
-    data, at = b"" if entry is None else entry.value, 0
-    listed: list[Member] = []
-    while at < len(data):
-        namespace, size = _MEMBER.unpack_from(data, at)
-        at += _MEMBER.size + size
-        listed.append((namespace, data[at - size : at]))
-    return listed
+    return _BORDER if entry is None else entry.value
+
+
+def _item(member: Member) -> bytes:
+    namespace, key = member
+    return (namespace.to_bytes(4, "big") + key).replace(b"\xff", _ESCAPED) + _BORDER
 
 
 # --- Locks ----------------------------------------------------------------------------------------------------------

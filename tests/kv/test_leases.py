@@ -11,6 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multip
 from raftcache.feature_level import CACHE
 from raftcache.kv.changes import Change, ChangeKind
 from raftcache.kv.codec import decode_operation, decode_result, encode_operation, encode_result
+from raftcache.kv.layout import decode_record
 from raftcache.kv.leases import FENCE_TTL_MS, LEASE_KEYS_MAX, LEASES, LOCK_CLAIMS_MAX, tag_of, token_of
 from raftcache.kv.namespaces import Eviction, Namespace, Share
 from raftcache.kv.operations import (
@@ -287,3 +288,33 @@ def test_bad_input_is_refused(operation: Operation) -> None:
     """And none of these reaches a cluster with older nodes."""
     assert CACHE == operation.feature_level()
     assert Shard().refused(operation).reason in ("INVALID_REQUEST", "VALUE_TOO_LARGE", "CROSS_SLOT")
+
+
+def test_a_full_lease_is_counted_and_listed_without_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They may have 256 MiB, which each refused put would have every replica verify."""
+    shard = LeasingShard()
+    lease = shard.ask(GrantLease(b"t", 10)).lease
+    shard.run(*[Put(b"{t}%d" % number, b"", lease=lease) for number in range(LEASE_KEYS_MAX)])
+    read = []
+    monkeypatch.setattr("raftcache.kv.key_table.decode_record", lambda *both: read.append(both) or decode_record(*both))
+    assert "is full" in shard.ask(Put(b"t", b"", lease=lease)).message
+    assert LEASE_KEYS_MAX == len(shard.ask(GetLease(lease)).keys)
+    assert len(read) < 10
+
+
+def test_members_may_have_any_bytes_and_ttls_of_their_own() -> None:
+    """Also those that look like several members, or like the end of another one."""
+    shard = LeasingShard()
+    lease = shard.ask(GrantLease(b"t", 10)).lease
+    keys = [b"{t}", b"{t}\xff", b"{t}\xff\0\0\0\0\0{t}", b"{t}\xff\1"]
+    shard.run(*[Put(key, b"", ttl_ms=number + 1, lease=lease) for number, key in enumerate(keys)])
+    for gone in range(1, 4):
+        shard.pass_time(1)
+        assert keys[gone:] == shard.ask(GetLease(lease)).keys
+        shard.sweep()
+    shard.pass_time(1)
+    shard.ask(Put(keys[3], b"", lease=lease))
+    assert keys[3:] == shard.ask(GetLease(lease)).keys
+    shard.ask(RevokeLease(lease))
+    assert 0 == shard.machine.record_count
+    shard.assert_verified()

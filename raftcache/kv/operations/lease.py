@@ -148,7 +148,7 @@ class GetLease(_ById):
         keys = [
             key
             for namespace, key in leases.members(table, self.lease)
-            if namespace in table.namespaces.shares and not table.is_expired(key, namespace)
+            if namespace in table.namespaces.shares and not _is_expired(table, key, namespace)
         ]
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys)
 
@@ -242,6 +242,12 @@ class ObserveLock(LeaseOperation):
     def decode(reader: FieldReader) -> "ObserveLock":
         _allow(reader, LEASE | KEY)
         return ObserveLock(reader.key_and_value()[0], reader.lease)
+
+
+def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
+    """Of a key whose lease lives. Its value is read only if it may have a TTL of its own."""
+    index = table.expiries
+    return (not index.complete or (namespace, key) in index.leased) and table.is_expired(key, namespace)
 
 
 def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
