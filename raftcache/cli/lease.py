@@ -1,5 +1,6 @@
 """`raftcache lease grant | keep-alive | show | revoke`."""
 
+import re
 import time
 from contextlib import suppress
 
@@ -40,6 +41,12 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
     \b
     raftcache lease grant '{worker1}' --ttl 30s
     """
+    # In `etcdctl lease grant 60` the number is the TTL. Taken for a key, it would give a lease that ends too early.
+    source = click.get_current_context().get_parameter_source("ttl")
+    if source is click.core.ParameterSource.DEFAULT and re.fullmatch(r"\d+(ms|[smhd])?", key):
+        raise click.UsageError(
+            f"{key} looks like a TTL: write `lease grant KEY --ttl {key}`. If it is the key, add --ttl"
+        )
     with reported(writes=True), open_client(target) as client:
         number = client.grant_lease(key, ttl)
     _done("lease-grant", number, output, str(number))

@@ -17,7 +17,7 @@ import click
 
 from raftcache.cli.exits import Exit, Failure
 from raftcache.cli.failures import reported
-from raftcache.cli.options import Target, duration, target_options
+from raftcache.cli.options import Target, TextCommand, duration, target_options
 from raftcache.cli.output import JSON, bytes_document, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ PASSED_ON = (*TYPED, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUS
 """Each would end this process, and leave the program running without the lock."""
 
 
-@click.command()
+@click.command(cls=TextCommand)
 @click.argument("name")
 @click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
 @click.option(

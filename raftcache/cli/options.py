@@ -210,7 +210,12 @@ class TextCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            message = f"{error.message} If it is a key or a value, write -- before it."
+            hint = "If it is a key or a value, write -- before it."
+            if self.name == "lock":
+                hint = "If it belongs to the program, write -- before the program."
+            elif error.option_name == "--prefix":
+                hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del-range --prefix PREFIX` deletes."
+            message = f"{error.message} {hint}"
             raise click.NoSuchOption(error.option_name, message, error.possibilities, ctx) from None
 
 

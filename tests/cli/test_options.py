@@ -123,3 +123,20 @@ def test_a_wrong_command_line_ends_with_two_and_words(arguments: tuple[str, ...]
 def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
     """The usual way is not known to everybody."""
     assert "write -- before it" in run("put", "offset", "-x").stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("lease grant 60", "KEY --ttl 60"),
+        ("del --prefix a", "del-range --prefix"),
+        ("get a --prefix", "scan PREFIX"),
+        ("lock a ls -d", "-- before the program"),
+        ("elect a b", "mean lock?"),
+    ],
+)
+def test_a_habit_from_etcdctl_gets_a_hint(line: str, hint: str, run: Run) -> None:
+    """It is refused with the command that does the same here."""
+    result = run(*line.split())
+    assert Exit.USAGE == result.exit_code
+    assert hint in result.stderr
