@@ -3,7 +3,7 @@
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -67,6 +67,8 @@ def cached(
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
+    if not isinstance(codec, Codec):
+        raise TypeError(f"codec is a Codec such as `codecs.JSON`, and not {codec!r}")
     policy = Policy(
         ttl=milliseconds("ttl", ttl) / 1000,
         negative_ttl=milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
@@ -187,6 +189,11 @@ class _FunctionCache:
 
 class _Templates(Formatter):
     """Refuses an object that prints as its address: the next object at that address would get its results."""
+
+    def get_value(self, key: int | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if isinstance(key, int) or key not in kwargs:
+            raise TypeError(f"{{{key}}} in a key or tag names none of the function's parameters ({', '.join(kwargs)})")
+        return kwargs[key]
 
     def convert_field(self, value: object, conversion: str | None) -> Any:
         converted = super().convert_field(value, conversion)

@@ -216,6 +216,8 @@ DELETE = OperationKind("delete", Method(f"{SERVICE}/Delete", kv_pb2.DeleteRespon
 
 
 def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
+    if not isinstance(guard, Guard):
+        raise TypeError(f"guard is `lock.guard` or `Guard(name, token)`, and not {guard!r}")
     message.lock, message.token = encode_key(guard.lock), whole("token", guard.token, lo=1)
 
 

@@ -62,6 +62,8 @@ def watch_request(
     kinds: Iterable[EventKind],
 ) -> watch_pb2.WatchCreate:
     """What the arguments of `watch` ask for; `bounds` are prefix, start and end. Raises: `TypeError`, `InvalidRequest`."""
+    if not isinstance(position, str | bytes | None):
+        raise TypeError(f"position is the text of `watch.position`, and not {position!r}")
     create = watch_pb2.WatchCreate(position=position or "", previous=previous, progress_ms=PROGRESS_MS)
     if key is None:
         create.lo, create.hi = bounds_of(*bounds)

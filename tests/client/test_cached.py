@@ -277,3 +277,19 @@ def test_no_key_mistakes_one_object_for_another(client: Client) -> None:
         with pytest.raises(TypeError, match="give `key`"):
             cached(client, ttl=1)(function)
     assert 1 == call(client, partial(abs, -1))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "hint"),
+    [
+        (lambda rc: cached(rc, ttl=1, codec="json"), "codecs.JSON"),
+        (lambda rc: cached(rc, ttl=1, key="{id}")(lambda user: 1)(7), r"parameters \(user\)"),
+        (lambda rc: cached(rc, ttl=1, key="{}")(lambda user: 1)(7), r"parameters \(user\)"),
+        (lambda rc: rc.put("k", b"", guard=7), "lock.guard"),
+        (lambda rc: rc.watch("k", position=7), "watch.position"),
+    ],
+)
+def test_a_mistaken_argument_gets_a_hint(mistake: Any, hint: str) -> None:
+    """The error says what to give instead, before anything is sent."""
+    with Client("127.0.0.1:1") as rc, pytest.raises(TypeError, match=hint):
+        mistake(rc)
