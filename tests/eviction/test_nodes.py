@@ -269,3 +269,25 @@ def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> N
     """A small cell of the table that `benchmarks.hit_ratios` prints."""
     ratios = measure(policy, "zipf", 10, keys=600)
     assert abs(ratios.ours - ratios.exact) < POINTS_MAX
+
+
+def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are far fewer than the slack of keys."""
+    monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)
+    cache = Cache(Nodes(1), "lru", bytes_max=10_000)
+    cache.put(HOT, bytes(1000))
+    cache.nodes.tick()
+    assert cache.nodes[1].engine.evictions.stalls
+
+
+def test_a_copied_ranking_takes_no_key_with_a_lease() -> None:
+    """A peer that lags may still name it. It would be the next victim for ever."""
+    cache = Cache(Nodes(3), "lru", keys_max=10)
+    nodes, late = cache.nodes, follower(cache)
+    lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease
+    nodes.ask(nodes.lead(), Put(b"k", b"v", lease=lease, namespace=CACHE))
+    nodes.tick(2)
+    cache.table.rankings[CACHE].written(b"k")
+    table_of(late).rankings.clear()
+    nodes.tick(2)
+    assert [] == table_of(late).rankings[CACHE].victims(1)

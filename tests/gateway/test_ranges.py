@@ -192,3 +192,11 @@ def test_a_random_key_is_never_an_expired_one(monkeypatch: pytest.MonkeyPatch) -
     assert b"" == random_key(caller)
     caller.put(b"2 lives", b"")
     assert {b"2 lives"} == {random_key(caller) for _ in range(20)}
+
+
+def test_a_token_cannot_widen_the_range() -> None:
+    """Only the range is authorized, and a client can forge the token's key."""
+    caller = Caller(MemoryNode(shards=1))
+    for key in (b"a", b"k"):
+        caller.put(key, b"")
+    assert 1 == step(caller, lo=b"k", token=step(caller, lo=b"k").next_token + b"a").deleted

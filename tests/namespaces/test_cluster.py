@@ -1,5 +1,6 @@
 """Namespaces on nodes in this process, from the gRPC request to the shards."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -258,3 +259,17 @@ def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
         listed.with_new("more", NamespaceChange())
     with pytest.raises(InvalidRequest, match="cannot be dropped"):
         listed.without(listed.named("default"))
+
+
+def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its room would be given out twice."""
+    cluster = Cluster(Nodes(1, shards=3), keys_max=60)
+    cluster.nodes.tick(4)
+    allotting, cold = cluster.node.engine.allotting, cluster.hot % 3 + 1
+    monkeypatch.setattr(allotting, "_submit", lambda requests, sink: None)
+    allotment = cluster.node.replica(cold).machine.namespaces.allotment
+    allotting._send(cold, replace(allotment, stamp=(allotment.stamp[0], allotment.stamp[1] + 1)))
+    monkeypatch.undo()
+    taken = cluster.fill(30)
+    cluster.nodes.tick(12)
+    assert taken == cluster.fill(30)
