@@ -7,6 +7,7 @@ from __future__ import annotations
 from raftcache.ids import Index
 from raftcache.kv.changes import Changes
 from raftcache.kv.layout import TABLE_DATA, data_prefix, decode_record, table_end
+from raftcache.kv.leases import MEMBERS
 from raftcache.kv.machine import Machine
 
 
@@ -47,6 +48,8 @@ class Picture:
 def _stored(machine: Machine) -> dict[bytes, tuple[int, bytes]]:
     keys = {}
     for key, record in machine._keys.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+        if key.startswith(data_prefix(MEMBERS)):  # They follow from the keys, and are not told.
+            continue
         entry = decode_record(key, record)
         keys[key] = entry.mod_revision, entry.value
     return keys
