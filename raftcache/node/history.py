@@ -70,6 +70,9 @@ class History:
 
     def add(self, changes: Changes) -> int:
         """Keeps the changes of one entry; returns their bytes."""
+        if changes.revisions[-1] == self.revision:
+            # Watchers see nothing that takes no revision, such as keep-alives.
+            return 0
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
             self._chunks.append(Changes())
         self._chunks[-1].extend(changes)

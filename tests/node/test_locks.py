@@ -102,3 +102,19 @@ def test_locks_are_renewed_and_pass_on_without_room(nodes: Nodes, full: str, mon
     pass_ms(nodes, 2_000)
     assert answer(nodes, nodes[2], RevokeLease(first)).deleted
     assert third == answer(nodes, nodes[2], ObserveLock(b"l")).holder
+
+
+def test_a_wait_ends_before_its_deadline(nodes: Nodes) -> None:
+    """With time left for the read."""
+    waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * MS)
+    pass_ms(nodes, 500)
+    assert 0 == waiting.result.holder
+
+
+def test_keep_alives_take_no_room_in_the_history(nodes: Nodes) -> None:
+    """They would push out what watchers resume from, and all lie in one page."""
+    lease = answer(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
+    histories = nodes[1].engine.watches.histories
+    held_bytes = histories.held_bytes
+    answer(nodes, nodes[1], KeepAlive(lease))
+    assert 0 < held_bytes == histories.held_bytes
