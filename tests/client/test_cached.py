@@ -4,6 +4,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from threading import Event, get_ident
 from typing import Any
@@ -293,3 +294,16 @@ def test_a_mistaken_argument_gets_a_hint(mistake: Any, hint: str) -> None:
     """The error says what to give instead, before anything is sent."""
     with Client("127.0.0.1:1") as rc, pytest.raises(TypeError, match=hint):
         mistake(rc)
+
+
+@pytest.mark.parametrize("divisor", [0, 1])
+def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, divisor: int) -> None:
+    """Whether it fails or ends well."""
+
+    def overtaken() -> float:
+        client.put(CLAIM, b"of the next caller")
+        return 1 / divisor
+
+    with suppress(ZeroDivisionError):
+        call(client, overtaken)
+    assert (None, b"of the next caller") == (client.get(RESULT), client.get(CLAIM).value)

@@ -56,3 +56,10 @@ def test_a_waiter_whose_claim_has_expired_queues_again() -> None:
     answers = LockResponse(lease=7), ObserveLockResponse(), LockResponse(lease=8), ObserveLockResponse(lease=8, token=2)
     lock = acquired(Scripted(*answers))
     assert (8, 2) == (lock.id, lock.token)
+
+
+def test_a_waiter_keeps_its_place_through_an_outage() -> None:
+    """It is longer than the client's timeout. Afterwards the claim is renewed first."""
+    answers = LockResponse(lease=7), *[SILENCE] * 3, KeepAliveResponse(), ObserveLockResponse(lease=7, token=1)
+    script = Scripted(*answers, timeout=2)
+    assert (7, []) == (acquired(script).id, script.answers)

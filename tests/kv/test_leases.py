@@ -318,3 +318,19 @@ def test_members_may_have_any_bytes_and_ttls_of_their_own() -> None:
     shard.ask(RevokeLease(lease))
     assert 0 == shard.machine.record_count
     shard.assert_verified()
+
+
+def test_an_expired_waiter_has_no_claim() -> None:
+    """Before it is removed, and while the holder lives (etcd #19597)."""
+    shard = LeasingShard()
+    _, waiter = (shard.ask(Lock(b"t", ttl_ms)).claim for ttl_ms in (100, 10))
+    shard.pass_time(10)
+    assert 0 == shard.ask(ObserveLock(b"t", waiter)).claim
+
+
+def test_a_fence_stands_for_30_days() -> None:
+    """Its own token passes again."""
+    shard = LeasingShard()
+    shard.ask(Delete(b"t", guard(b"t", b"lock", 2)))
+    shard.pass_time(30 * 86_400_000 - 1)
+    assert ["FENCED", ""] == [reason_of(shard.ask(Delete(b"t", guard(b"t", b"lock", token)))) for token in (1, 2)]
