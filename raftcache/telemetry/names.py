@@ -291,7 +291,7 @@ RPC_FORWARDED = _total("raftcache_rpc_forwarded_total", "Operations forwarded to
 RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 
 # Leases and locks.
-LEASES = _gauge("raftcache_leases", "Leases in the shards that this node leads, claims to locks included.")
+LEASES = _gauge("raftcache_leases_granted", "Leases in the shards that this node leads, claims to locks included.")
 LOCKS = _gauge("raftcache_locks", "Locks that are held in the shards that this node leads.")
 LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
 
