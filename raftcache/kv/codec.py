@@ -234,10 +234,12 @@ def _begun(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
     return PutRun([put.key, key], [put.value, value], [first.slot, slot], stamp)
 
 
-def begins_with_data(data: bytes) -> bool:
-    """Whether the first command of an entry may add to the state. Reads one byte only: a full disk calls it again and again."""
+def adds_data(data: bytes) -> bool:
+    """Whether a command of an entry may add to the state. Mostly its first byte tells: a full disk asks again and again."""
     at = _commands_at(data)
-    return len(data) > at and KINDS[data[at]].grows()
+    if len(data) > at and KINDS[data[at]].grows():
+        return True
+    return any(isinstance(command, PutRun) or command.operation.grows() for command in decode_batch(data)[1])
 
 
 def shard_time_of(data: bytes) -> int:

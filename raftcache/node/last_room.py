@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raftcache.ids import CATALOG_SHARD, ReplicaId, ShardId
-from raftcache.kv.codec import begins_with_data
+from raftcache.kv.codec import adds_data
 from raftcache.node.replica import Replica
 from raftcache.raft.messages import AppendReply, EntryKind, Message, Ready, RequestVote
 
@@ -81,9 +81,9 @@ def entitled(group: Sequence[Taken], room_bytes: int) -> dict[ReplicaId, int]:
 
 
 def _has_data(shard: ShardId, ready: Ready) -> bool:
-    """Whether it holds clients' data. The first command of an entry tells: a leader without room proposes nothing that adds data."""
+    """Whether it holds clients' data."""
     if ready.snapshot is not None and not ready.snapshot_keeps_log:
         return True
     return shard != CATALOG_SHARD and any(
-        entry.kind is EntryKind.COMMANDS and begins_with_data(entry.data) for entry in ready.entries
+        entry.kind is EntryKind.COMMANDS and adds_data(entry.data) for entry in ready.entries
     )

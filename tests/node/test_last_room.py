@@ -2,7 +2,7 @@
 
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.kv.codec import begins_with_data, encode_batch
+from raftcache.kv.codec import adds_data, encode_batch
 from raftcache.kv.operations import Command, Delete, GetResult, OpenSession, Operation, Put, WriteResult
 from raftcache.kv.slots import slot_of
 from raftcache.node.kinds import KIND_WILLING
@@ -180,9 +180,9 @@ def batch(*operations: Operation) -> bytes:
 
 def test_what_adds_to_the_state_is_told_by_its_first_command() -> None:
     """Deletes are the way out of a full state, and clients make them in sessions."""
-    assert begins_with_data(batch(Put(b"k", b"v"), Delete(b"k")))
-    assert not begins_with_data(batch(Delete(b"k")))
-    assert not begins_with_data(batch(OpenSession()))
+    assert adds_data(batch(Put(b"k", b"v"), Delete(b"k")))
+    assert not adds_data(batch(Delete(b"k")))
+    assert not adds_data(batch(OpenSession()))
 
 
 def test_last_room_goes_to_what_has_no_data_of_clients() -> None:
@@ -215,3 +215,10 @@ def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
     assert Ready(0, state, messages_after_persist=[refused, vote]) == now
     assert Ready(9, None, [entry], messages_after_persist=[acknowledged], must_sync=True) == later
     assert (None, later) == divided(later)
+
+
+def test_data_behind_a_removal_counts_as_data() -> None:
+    """In a cache most entries begin with an eviction. They would use up the room that a full follower keeps for elections."""
+    removal, put = Command(Delete(b"k"), slot_of(b"k")), Command(Put(b"k", b"v"), slot_of(b"k"))
+    entries = [encode_batch([removal, last], proposed_ms=1, time_of_day=(1, 1)) for last in (removal, put)]
+    assert [False, True] == [adds_data(entry) for entry in entries]
