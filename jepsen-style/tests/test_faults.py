@@ -60,7 +60,20 @@ def test_only_ok_is_success() -> None:
 
 def test_every_workload_has_its_name() -> None:
     """Their names are part of the command line."""
-    assert {"register", "counter", "append", "bank", "set", "stale", "sessions"} == {*WORKLOADS}
+    assert {
+        "register",
+        "counter",
+        "append",
+        "bank",
+        "set",
+        "stale",
+        "sessions",
+        "ttl",
+        "watch",
+        "lease",
+        "lock",
+        "evict",
+    } == {*WORKLOADS}
 
 
 def test_both_fronts_come_by_seed_unless_one_is_asked_for(tmp_path: Path) -> None:

@@ -292,7 +292,7 @@ RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused becau
 
 # Leases and locks.
 LEASES = _gauge("raftcache_leases_granted", "Leases in the shards that this node leads, claims to locks included.")
-LOCKS = _gauge("raftcache_locks", "Locks that are held in the shards that this node leads.")
+LOCKS = _gauge("raftcache_locks_held", "Locks that are held in the shards that this node leads.")
 LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
 
 # Watch.

@@ -94,7 +94,7 @@ def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.M
         ("put ", "ab", ["ab "]),
         ("put k ", "ab", []),
         ("get 'not ", "a", []),
-        ("bogus ", "a", []),
+        ("bogus ", "ab", []),
     ):
         assert expected == shell.completions(before, text, given), (before, text)
 

@@ -766,7 +766,9 @@ async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.Mon
         return SimpleNamespace(address=pair.node.endpoint)
 
     async with both(silent) as pair:
-        core = SimpleNamespace(clock=SystemClock(), routes=SimpleNamespace(cluster=""))
+        core = SimpleNamespace(
+            clock=SystemClock(), routes=SimpleNamespace(cluster=""), options=SimpleNamespace(namespace="")
+        )
         driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)
         async with AsyncPipeline(driver, 0.02, 10) as pipeline:
             future = await pipeline.put("k", b"v")
@@ -864,7 +866,9 @@ async def test_a_pipeline_of_threads_ends_with_its_connection() -> None:
             peer.hang_up()
 
     def work(endpoint: str) -> BaseException | None:
-        core = SimpleNamespace(clock=SystemClock(), routes=SimpleNamespace(cluster=""))
+        core = SimpleNamespace(
+            clock=SystemClock(), routes=SimpleNamespace(cluster=""), options=SimpleNamespace(namespace="")
+        )
         driver: Any = SimpleNamespace(core=core, run=lambda ping: SimpleNamespace(address=endpoint), transport=found)
         with Pipeline(driver, 1e6, 10) as pipeline:
             return pipeline.put("k", b"v").exception(PATIENCE_SECONDS)

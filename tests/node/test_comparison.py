@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Index, ReplicaId, Term
+from raftcache.kv.footprint import record_footprint
 from raftcache.kv.layout import DEFAULT_PREFIX, RECORD_HEAD, hash_of, seal
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import GetResult, Result
@@ -30,7 +31,7 @@ def alter(machine: Machine) -> None:
     assert record is not None
     wrong = seal(record_key, record[: RECORD_HEAD.size] + b"wrong")
     keys.records.put(record_key, wrong)
-    keys.usage[0].record_bytes += len(wrong) - len(record)
+    keys.usage[0].record_bytes += record_footprint(len(KEY), wrong) - record_footprint(len(KEY), record)
     keys.hashes.change(slot_of(KEY), count=0, hash_delta=hash_of(wrong) - hash_of(record))
 
 

@@ -1119,11 +1119,13 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directo
         new = ShardId(3 - old)
         apply = KeyTable.write
 
-        def moved(self: KeyTable, keys: Sequence[bytes], values: Sequence[bytes], **options: bool) -> list[int]:
+        def moved(
+            self: KeyTable, keys: Sequence[bytes], values: Sequence[bytes], namespace: int, **options: bool
+        ) -> list[int]:
             if self is node.engine.local(old).machine._keys:
                 return list(range(len(keys)))
             self.owned = b"\1" * 16384
-            return apply(self, keys, values, **options)
+            return apply(self, keys, values, namespace, **options)
 
         monkeypatch.setattr(KeyTable, "write", moved)
         asked = nodes.put(node, b"k")
