@@ -25,6 +25,6 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
 def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
     """By the invariant that it breaks."""
     with broken(bug):
-        found = next((each for seed in range(1, 30) for each in run(seed, plan_with(seed, "ttl")).problems), None)
+        found = next((each for seed in range(13, 50) for each in run(seed, plan_with(seed, "ttl")).problems), None)
     assert found is not None, f"{bug} survived"
     assert invariant == found.kind

@@ -1,4 +1,4 @@
-"""A cache of a fifth of its keys, in the default namespace: clients write what they miss, and overwrite now and then."""
+"""A cache of a fifth of its keys: clients write what they miss, and overwrite now and then."""
 
 import asyncio
 import time
@@ -8,12 +8,14 @@ from functools import partial
 from faults.checkers import Verdict
 from faults.checkers.eviction import check_eviction
 from faults.checkers.witness import check_index_order
-from faults.clients import Client, Outcome, Wanted, encode
+from faults.clients import Client, Outcome, Wanted, encode, value_of_get
 from faults.history import Op
 from faults.workloads.workload import PAUSE_SECONDS, Workload, pause_unless, until_answered
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 
+NAMESPACE = "cache"
+"""Not the default one, where the evictions of the runner's ballast would count, too."""
 KEYS = 300
 KEYS_MAX = 60
 TTL_MS = 3_600_000
@@ -29,32 +31,33 @@ class Evicting(Workload):
         self.keys = [self.name(number) for number in range(KEYS)]
         policy = self.dice.choice([admin_pb2.EVICTION_LRU, admin_pb2.EVICTION_LFU, admin_pb2.EVICTION_TTL])
         settings = admin_pb2.NamespaceSettings(keys_max=KEYS_MAX, eviction=policy, default_ttl_ms=TTL_MS)
-        request = admin_pb2.ChangeNamespaceRequest(name="default", settings=settings)
-        await until_answered(partial(client.administer, "ChangeNamespace", request))
+        request = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, settings=settings)
+        await until_answered(partial(client.administer, "CreateNamespace", request))
 
     async def step(self, client: Client) -> None:
         key = self.keys[int(KEYS * client.dice.random() ** 3)]
         outcome = await self.read(client, key)
         if outcome.ok and (outcome.result is None or client.dice.random() < 0.2):
             value = self.fresh()
-            put = kv_pb2.PutRequest(key=key.encode(), value=encode(value), return_previous=True)
+            put = kv_pb2.PutRequest(key=key.encode(), value=encode(value), return_previous=True, namespace=NAMESPACE)
             wanted = Wanted("write_cached", key, value)
             outcome = await client.attempt(wanted, "Put", put, lambda response: not response.HasField("previous"))
         await pause_unless(outcome)
 
     async def read(self, client: Client, key: str) -> Outcome:
-        return await client.read(key)
+        get = kv_pb2.GetRequest(key=key.encode(), namespace=NAMESPACE)
+        return await client.attempt(Wanted("read", key), "Get", get, value_of_get)
 
     async def finish(self, client: Client) -> None:
         await super().finish(client)
-        start_ns, request = time.monotonic_ns(), admin_pb2.ListNamespacesRequest(name="default")
+        start_ns, request = time.monotonic_ns(), admin_pb2.ListNamespacesRequest(name=NAMESPACE)
         for _ in range(LOOKS_MAX):
             (found,) = (await until_answered(partial(client.administer, "ListNamespaces", request))).response.namespaces
             if found.keys <= KEYS_MAX and not found.silent_shards:
                 break
             await asyncio.sleep(PAUSE_SECONDS)
         usage = {"keys": found.keys, "keys_max": KEYS_MAX, "evictions": found.evictions}
-        client.recorder.add(Op(client.number, "default", "usage", None, usage, start_ns, time.monotonic_ns(), "ok"), "")
+        client.recorder.add(Op(client.number, NAMESPACE, "usage", None, usage, start_ns, time.monotonic_ns(), "ok"), "")
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [check_eviction(history), check_index_order(history)]
