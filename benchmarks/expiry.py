@@ -1,18 +1,17 @@
 """A million keys with a TTL: `python -m benchmarks.expiry [KEYS]`, some five minutes.
 
-Two clusters get the same keys, with and without a TTL. Measured: memory, restart, and in alternating pairs the p99 of other puts while
-all keys of one cluster have just expired. The cluster whose turn it is not is stopped, so that its work disturbs nobody.
+Two clusters get the same keys, without and with a TTL. Measured: memory, restart, and the p99 of other puts just before and just
+after all keys expire together.
 """
 
 import random
+import statistics
 import sys
 import time
-from functools import partial
 
 from benchmarks import footprint, usage
 from benchmarks.loader import run_unary
 from benchmarks.messages import framed
-from benchmarks.pairs import compare
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.systems import BATCH, PUT, SHARD, Raftcache, raftcache_cluster
 from benchmarks.throughput import SEED, VALUE, Plan, keys_of, random_requests, unary
@@ -21,7 +20,7 @@ from raftcache.v1 import kv_pb2
 SECONDS_PER_KEY = 130e-6
 """Keys live long enough to write them, restart, and collect the expiry index again."""
 PUTS_PER_BATCH = 500
-PAIRS = 8
+WINDOWS, WINDOW_SECONDS = 7, 2.0
 
 
 def fill(system: Raftcache, keys: list[bytes], ends: float | None) -> int:
@@ -45,35 +44,27 @@ def stored(system: Raftcache) -> int:
     return next(shard.keys for shard in system.cluster.info().shards if shard.shard == SHARD)
 
 
-def p99_ms(system: Raftcache, other: Raftcache) -> float:
-    """Of puts at 64 outstanding."""
-    for node, resting in zip(system.cluster.nodes, other.cluster.nodes, strict=True):
-        node.resume()
-        resting.pause()
-    system.cluster.wait_leaders()
+def p99_ms(system: Raftcache) -> float:
+    """Of puts at 64 outstanding: the median of some windows."""
     puts = random_requests(system, "put", keys_of(1_000, 10**8))[1]
-    plan = Plan(1, 2.0, 0.0, system.cluster.root, lambda _: None)
-    unary(system, plan, "", PUT, puts, 64, seconds=0.5)
-    return unary(system, plan, "", PUT, puts, 64).p99_us / 1000
+    plan = Plan(1, WINDOW_SECONDS, 0.0, system.cluster.root, lambda _: None)
+    return statistics.median(unary(system, plan, "", PUT, puts, 64).p99_us / 1000 for _ in range(WINDOWS))
 
 
 def main(count: int) -> None:
     keys = random.Random(SEED).sample(keys_of(count), count)
-    with (
-        scratch_directory(TOP / "build") as scratch,
-        raftcache_cluster(scratch / "plain") as plain,
-        raftcache_cluster(scratch / "timed") as timed,
-    ):
-        ends = time.monotonic() + 30 + count * SECONDS_PER_KEY
-        memory = fill(timed, keys, ends)
-        say(f"kill -9 of all to serving again: {footprint.restart_all(timed, keys[-1]):.1f} s")
-        say(f"anonymous memory: {(memory - fill(plain, keys, None)) / count:.0f} bytes a key more than without a TTL")
-        time.sleep(max(0.0, ends + 1 - time.monotonic()))
-        compare(
-            "p99 of puts; while keys expire, ms", PAIRS, partial(p99_ms, plain, timed), partial(p99_ms, timed, plain)
-        )
-        p99_ms(timed, plain)
-        say(f"{stored(timed):,} keys are left at the end")
+    with scratch_directory(TOP / "build") as scratch:
+        with raftcache_cluster(scratch / "plain") as system:
+            plain = fill(system, keys, None)
+        with raftcache_cluster(scratch / "timed") as system:
+            ends = time.monotonic() + 30 + count * SECONDS_PER_KEY
+            say(f"anonymous memory: {(fill(system, keys, ends) - plain) / count:.0f} bytes a key more with a TTL")
+            say(f"kill -9 of all to serving again: {footprint.restart_all(system, keys[-1]):.1f} s")
+            system.settle()
+            time.sleep(max(0.0, ends - (WINDOWS + 2) * WINDOW_SECONDS - time.monotonic()))
+            say(f"before: p99 {p99_ms(system):.1f} ms, {stored(system):,} keys")
+            time.sleep(max(0.0, ends + 1 - time.monotonic()))
+            say(f"after:  p99 {p99_ms(system):.1f} ms, {stored(system):,} keys")
 
 
 if __name__ == "__main__":

@@ -82,7 +82,7 @@ def cpu_us(
 # --- Two trees ------------------------------------------------------------------------------------------------------
 
 
-def trees(old: Raftcache, new: Raftcache, count: int) -> None:
+def trees(old: Raftcache, new: Raftcache, count: int, *, cpu_only: bool) -> None:
     """What a change must not make worse."""
     loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
 
@@ -92,6 +92,8 @@ def trees(old: Raftcache, new: Raftcache, count: int) -> None:
     for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
         what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
         both(what, count, cpu_us, path, loads[path], outstanding)
+    if cpu_only:
+        return
     both("mean lag of the event loops, puts at 256, ms", SLOW_PAIRS, _lag_ms, loads[PUT])
     both("kill -9 of the leader to the next write, s", SLOW_PAIRS, _failover_seconds)
 
@@ -148,6 +150,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--old", type=Path, metavar="TREE", help="a directory with another `raftcache` package in it")
     parser.add_argument("--pairs", type=int, default=20, help="of each short measurement (default 20)")
+    parser.add_argument("--cpu-only", action="store_true", help="leave out lag, failover and restart")
     options = parser.parse_args()
     numbers = itertools.count()
     with scratch_directory(TOP / "build") as scratch:
@@ -163,7 +166,9 @@ def main() -> None:
                 variants(system, options.pairs)
             return
         with filled(options.old.resolve(), KEYS) as old, filled(None, KEYS) as new:
-            trees(old, new, options.pairs)
+            trees(old, new, options.pairs, cpu_only=options.cpu_only)
+        if options.cpu_only:
+            return
         with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:
             turns = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
             compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", SLOW_PAIRS, *turns)
