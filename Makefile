@@ -140,7 +140,7 @@ native-tree: setup
 $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.py raftcache/*/*.py raftcache/*/*/*.py)
 	@echo '#include <Python.h>' | $${CC:-gcc} -E $$($(BIN)/python -c 'import sysconfig; print("-I" + sysconfig.get_path("include"))') - >/dev/null || \
 		{ echo "native: no C compiler, or no headers of this Python. Debian/Ubuntu: apt install gcc python3-dev" >&2; exit 1; }
-	@echo "native: compiling takes some five minutes of CPU time, on all cores"
+	@echo "native: compiling takes five to ten minutes of CPU time, on all cores"
 	@rm -rf $(@D) && mkdir -p $(@D) && $(COPY_TREE)
 	@HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(BIN)/python -m hatchling build -t wheel -d $(@D)/dist
 	@$(BIN)/python -m zipfile -e $(@D)/dist/*.whl $(@D)
@@ -149,7 +149,8 @@ $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.p
 	@echo "native: comparing it with the interpreted code"
 	@diff <($(BIN)/python -m tests.simulation $(NATIVE_SEEDS)) <(cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m tests.simulation $(NATIVE_SEEDS))
 	@echo "native: clients of a cluster that runs it"
-	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m pytest -q -p no:cacheprovider tests/integration/test_clients.py
+	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m pytest -q -p no:cacheprovider tests/integration/test_clients.py \
+		$(foreach feature,expiry leases ranges watch,tests/client/test_$(feature).py) tests/namespaces/test_cluster.py
 	@mkdir -p dist && cp $(@D)/dist/*.whl dist/ && ls dist/*.whl
 	@touch $@
 
