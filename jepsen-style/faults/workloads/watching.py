@@ -25,13 +25,18 @@ class Watching(Workload):
 
     async def step(self, client: Client) -> None:
         if client.dice.random() < WATCH_SHARE:
+            if client.dice.random() < FROM_NOW_SHARE:
+                client.memory.pop("position", None)
             await pause_unless(await self.read(client, "{w"))
-            return
+        else:
+            await pause_unless(await self._write(client))
+
+    async def _write(self, client: Client) -> Outcome:
         key, value, request = self.dice.choice(OBJECTS), self.fresh(), kv_pb2.TransactionRequest()
         for half in HALVES:
             request.then.add(put=kv_pb2.PutRequest(key=f"{{{key}}}{half}".encode(), value=b"%d" % value))
         wanted = Wanted("write_pair", key, value)
-        await pause_unless(await client.attempt(wanted, "Transaction", request, lambda response: None))
+        return await client.attempt(wanted, "Transaction", request, lambda response: None)
 
     async def read(self, client: Client, key: str) -> Outcome:
         def result_of(response: watch_pb2.WatchResponse) -> Json:
@@ -46,13 +51,16 @@ class Watching(Workload):
             ]
             return {"position": _revisions(response.position), "events": events, "at_ns": time.monotonic_ns()}
 
-        position = "" if client.dice.random() < FROM_NOW_SHARE else client.memory.get("position", "")
+        position = client.memory.get("position", "")
         create = watch_pb2.WatchCreate(prefix=key.encode(), position=position, progress_ms=200)
         wanted = Wanted("watch", key, _revisions(position) if position else None)
         return await client.listen(wanted, "Watch", watch_pb2.WatchRequest(create=create), result_of)
 
     async def finish(self, client: Client) -> None:
-        await until_answered(partial(self.read, client, "{w"))
+        """Also where the faults have let no watch resume, the healed cluster must."""
+        watch = partial(self.read, client, "{w")
+        for step in (watch, partial(self._write, client), watch):
+            await until_answered(step)
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [check_watch(history), check_index_order(history)]
