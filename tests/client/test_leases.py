@@ -193,7 +193,9 @@ def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) 
 
 def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: Client, name: str) -> None:
     """A waiter ends in good order, and a holder passes the signal on (Consul #1210)."""
-    words = [sys.executable, "-m", "raftcache.cli", "--timeout", "60s", "lock", name, "--ttl", "10m", "--", "cat"]
+    # Children inherit what is ignored, and tests that run `serve` in this process leave SIGUSR1 so.
+    words = ["env", "--default-signal", sys.executable, "-m", "raftcache.cli", "--timeout", "60s"]
+    words += ["lock", name, "--ttl", "10m", "--", "cat"]
     options = {"env": os.environ | {"RAFTCACHE_ENDPOINTS": cluster.endpoints}, "stdin": subprocess.PIPE}
     with subprocess.Popen(words, **options) as holder:
         next(filter(None, client.election(name).observe()))
@@ -202,7 +204,7 @@ def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: 
                 assert waiter.poll() is None
             waiter.terminate()
         holder.send_signal(signal.SIGUSR1)
-        assert (128 + signal.SIGTERM, 128 + signal.SIGUSR1) == (waiter.wait(), holder.wait())
+        assert (128 + signal.SIGTERM, 128 + signal.SIGUSR1) == (waiter.wait(), holder.wait(120))
 
 
 async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
