@@ -20,6 +20,7 @@ Cost: 4 to 7 bytes a key; 1 us per miss, 2 per key that comes or goes, 30 per sc
 """
 
 from bisect import bisect_left, bisect_right
+from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -27,13 +28,15 @@ from raftcache.errors import Corruption
 from raftcache.kv.layout import TABLE_DATA, table_end
 from raftcache.kv.records import Records
 
-KEYS_END = table_end(TABLE_DATA)
-BLOCK_KEYS = 32
+KEYS_END: Final = table_end(TABLE_DATA)
+BLOCK_KEYS: Final = 32
 """In a new block. Smaller ones take more memory: 2 bytes a key and some 150 a block."""
-BLOCK_KEYS_MAX = 4 * BLOCK_KEYS
+BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
 """A block that is full is read and cut into new ones. A longer one would make scans dearer, which read two of them."""
 PICK_BLOCKS_MAX = 256
 """That `pick` counts. Of more it takes every n-th, from a random one on: such samples hold nearly equal numbers of keys."""
+
+_digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
@@ -72,7 +75,7 @@ class Fingerprints:
         """`key` was not found. Raises: `Corruption` where it should have been."""
         if key < self._end:
             at = bisect_right(self._starts, key) - 1
-            if chr(xxh3_64_intdigest(key) & 0xFFFF) in self._marks[at] and key in self._read(at):
+            if chr(_digest(key) & 0xFFFF) in self._marks[at] and key in self._read(at):
                 raise _hidden(f"{key[:80]!r} is found by a scan only")
 
     def check_range(self, lo: bytes, hi: bytes, found: list[bytes]) -> None:
@@ -96,7 +99,7 @@ class Fingerprints:
         if key >= self._end:
             return
         at = bisect_right(self._starts, key) - 1
-        marks, mark = self._marks[at], chr(xxh3_64_intdigest(key) & 0xFFFF)
+        marks, mark = self._marks[at], chr(_digest(key) & 0xFFFF)
         if mark in marks or len(marks) >= BLOCK_KEYS_MAX:
             keys = self._read(at)
             if key in keys:
@@ -113,7 +116,7 @@ class Fingerprints:
             return
         at = bisect_right(self._starts, key) - 1
         self._count_removed(self._starts[at], 1)
-        marks = self._marks[at] = self._marks[at].replace(chr(xxh3_64_intdigest(key) & 0xFFFF), "", 1)
+        marks = self._marks[at] = self._marks[at].replace(chr(_digest(key) & 0xFFFF), "", 1)
         if len(marks) < BLOCK_KEYS // 2:
             for left in (at, at - 1):
                 if 0 <= left < len(self._marks) - 1 and len(self._marks[left] + self._marks[left + 1]) < BLOCK_KEYS:
@@ -155,7 +158,7 @@ class Fingerprints:
 
 
 def _marks(keys: list[bytes]) -> str:
-    return "".join([chr(xxh3_64_intdigest(key) & 0xFFFF) for key in keys])
+    return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
@@ -170,7 +173,7 @@ def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
 
 def _compare(keys: list[bytes], marks: str) -> None:
     """Number and sum: a block keeps no order."""
-    if len(keys) != len(marks) or (sum(map(xxh3_64_intdigest, keys)) - sum(map(ord, marks))) & 0xFFFF:
+    if len(keys) != len(marks) or (sum(map(_digest, keys)) - sum(map(ord, marks))) & 0xFFFF:
         raise _hidden(f"{len(keys)} are found where {len(marks)} were written, or they are others")
 
 

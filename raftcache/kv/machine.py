@@ -95,7 +95,7 @@ from raftcache.kv.state_hash import StateHash
 
 FINGERPRINTS_AT_ONCE = 4096
 """A state with fewer keys is covered before it serves anything."""
-STORE_RECORDS = 32
+STORE_RECORDS = 24
 STORE_BYTES = 256 << 10
 """Of one `store_some`: small records take 2 us each, and 10 where each is alone on its page; large ones 1 us per KiB."""
 STORE_PAGES = 6

@@ -13,8 +13,9 @@ Rules of this file:
 - a removed key stays in its table, as None, until it is removed from the store as well.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from heapq import heapify, heappop, heapreplace
 from typing import Final
 
 from raftcache.kv.records import Records
@@ -37,9 +38,12 @@ class KeyOrder:
     def __init__(self) -> None:
         self._new: list[bytes] = []
         self._runs: list[list[bytes]] = []
+        """A key that was taken leaves `b""` behind: closing the gaps would move a megabyte for each slice."""
+        self._heads: list[tuple[bytes, int, int]] = []
+        """Once keys are taken, a heap: the next key of each run, the run, and the place in it."""
 
     def add(self, key: bytes) -> None:
-        """`key` must not be there yet."""
+        """`key` must not be empty or there already, and none may have been taken."""
         self._new.append(key)
         if len(self._new) >= RUN_KEYS:
             self._end_run()
@@ -50,16 +54,28 @@ class KeyOrder:
             self._end_run()
         found: list[bytes] = []
         for run in self._runs:
-            begin = bisect_left(run, lo)
+            begin = bisect_left(run, lo or b"\0")
             end = min(begin + most, len(run))
             found += run[begin : end if hi is None else bisect_left(run, hi, begin, end)]
         found.sort()
         return found[:most]
 
-    def drop_below(self, key: bytes) -> None:
-        """Forget the keys below `key`. A few at a time: 100,000 at once would take milliseconds."""
-        for run in self._runs:
-            del run[: bisect_left(run, key)]
+    def take(self) -> bytes:
+        """Removes the first key, and returns it. There must be one."""
+        if not self._heads:
+            if self._new:
+                self._end_run()
+            self._heads = [(run[0], number, 0) for number, run in enumerate(self._runs)]
+            heapify(self._heads)
+        key, number, at = self._heads[0]
+        run = self._runs[number]
+        run[at] = b""
+        if at + 1 < len(run):
+            heapreplace(self._heads, (run[at + 1], number, at + 1))
+        else:
+            heappop(self._heads)
+            run.clear()
+        return key
 
     def _end_run(self) -> None:
         run, self._new = self._new, []
@@ -158,8 +174,11 @@ class Memtable:
             # Beyond the last key of a full list there may be others.
             ends = [keys[-1] for keys in (stored, recent) if len(keys) == step]
             through = min(ends) if ends else hi
-            removed = {key for key in recent if self._recent(key) is None}
-            found += [key for key in sorted({*stored, *recent} - removed) if key <= through]
+            # Two sorted runs, which `sorted` only merges.
+            hidden = set(recent)
+            living = [key for key in recent if self._recent(key) is not None] if self.removed or self.frozen else recent
+            merged = sorted([key for key in stored if key not in hidden] + living)
+            found += merged[: bisect_right(merged, through)]
             if not ends:
                 break
             lo = through + b"\0"
@@ -184,7 +203,7 @@ class Memtable:
         keys = self._active_order.first(lo, hi, most)
         if self.frozen:
             older = self._frozen_order.first(lo, hi, most)
-            keys = sorted({*keys, *older})[:most]
+            keys = sorted(dict.fromkeys(keys + older))[:most]
         return keys
 
     # --- On the way to the store --------------------------------------------------------------------------------------
@@ -204,8 +223,8 @@ class Memtable:
         """Store the next frozen records, one at least, and `bytes_max` or a little more. Returns what they took in memory."""
         frozen, stored = self.frozen, self.stored
         written = 0
-        written_to = b""
-        for key in self._frozen_order.first(b"", None, records_max):
+        for _ in range(min(records_max, len(frozen))):
+            key = self._frozen_order.take()
             record = frozen.pop(key)
             written += ENTRY_OVERHEAD_BYTES + len(key)
             if record is None:
@@ -213,10 +232,8 @@ class Memtable:
             else:
                 stored.put(key, record)
                 written += len(record)
-            written_to = key + b"\0"
             if written >= bytes_max:
                 break
-        self._frozen_order.drop_below(written_to)
         self.frozen_bytes -= written
         assert frozen or not self.frozen_bytes, f"{self.frozen_bytes} bytes of an empty table"
         return written

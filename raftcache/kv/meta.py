@@ -203,6 +203,10 @@ class Usage:
     expiring: int = 0
     """Keys with a TTL."""
 
+    def keys_within(self, bytes_max: int) -> int:
+        """How many keys of the average size take `bytes_max`; one at least."""
+        return max(1, bytes_max * self.keys // max(1, self.record_bytes))
+
 
 @dataclass(slots=True)
 class Inventory:

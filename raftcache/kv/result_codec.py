@@ -14,6 +14,7 @@ from typing import assert_never
 from raftcache import errors
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import Revision
+from raftcache.kv.key_column import encode_column, read_column
 from raftcache.kv.layout import MalformedBytes, newer
 from raftcache.kv.results import (
     Failure,
@@ -175,7 +176,7 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
             keys = result.keys
             parts.append(_RESULT.pack(version, _LEASE, 0, result.revision))
             parts.append(_LEASED.pack(result.lease, result.granted_ms, result.left_ms, len(keys)))
-            parts += (pack(f">{len(keys)}H", *map(len, keys)), *keys)
+            parts.append(encode_column(keys))
         case LockResult():
             parts.append(_RESULT.pack(version, _LOCK, 0, result.revision))
             parts += (_LEASED.pack(result.claim, result.holder, result.waiting, len(result.value)), result.value)
@@ -302,12 +303,7 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
 
 def _decode_lease(data: bytes, at: int, revision: Revision) -> tuple[Result, int]:
     lease, granted_ms, left_ms, count = _LEASED.unpack_from(data, at)
-    sizes = unpack_from(f">{count}H", data, at + _LEASED.size)
-    at += _LEASED.size + 2 * count
-    keys: list[bytes] = []
-    for size in sizes:
-        keys.append(data[at : at + size])
-        at += size
+    keys, at = read_column(data, at + _LEASED.size, count)
     return LeaseResult(revision, lease, granted_ms, left_ms, keys), at
 
 

@@ -88,7 +88,7 @@ class Evictions:
     def tick(self) -> None:
         """Evicts what no write has taken along."""
         self.rankings.tick()
-        self.reads.send()
+        self.reads.tick()
         self._pressures = {name: each for name, each in self._pressures.items() if self._evicts(*name)}
         for replica in list(self._places.replicas.values()):
             machine = replica.machine

@@ -30,7 +30,7 @@ BYTES_PER_ENTRY: Final = 1 << 20
 """Of their records, by the namespace's average: each is read and verified before it is removed."""
 RENEWALS_PER_ENTRY: Final = 256
 REMOVALS_PER_TICK: Final = 512
-"""Of all shards that a node leads: a million keys that expire together are gone after 200 s, for a twentieth of the CPU time."""
+"""Of all shards that a node leads: a million keys that expire together are gone after 200 s."""
 TELL_TIME_EVERY_MS: Final = 10_000
 """In an idle shard with keys that expire. Restarted replicas learn the time from it, and the log a wall clock that was set."""
 
@@ -97,7 +97,7 @@ class Expiry:
             # Entries grow with the allowance: under load only a few of them fit into a tick.
             most = min(removal.allowance, max(KEYS_PER_ENTRY, min(removal.allowance // 8, 16 * KEYS_PER_ENTRY)))
             used = machine.namespaces.usage(expire.namespace)
-            most = min(most, max(1, BYTES_PER_ENTRY * used.keys // max(1, used.record_bytes)))
+            most = min(most, used.keys_within(BYTES_PER_ENTRY))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
         elif now_ms - machine.clock_ms < TELL_TIME_EVERY_MS:
             return

@@ -43,7 +43,7 @@ class Purging:
         if not leftovers or self._allowance <= 0 or self._room.refusing_deletes:
             return
         used = machine.namespaces.usage(leftovers[0])
-        most = min(KEYS_PER_ENTRY, max(1, BYTES_PER_ENTRY * used.keys // used.record_bytes))
+        most = min(KEYS_PER_ENTRY, used.keys_within(BYTES_PER_ENTRY))
         try:
             keys = machine.first_keys(leftovers[0], most)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas

@@ -3,15 +3,18 @@
 Rules of this file:
 - only hits in namespaces that evict by use are told, stale ones too;
 - one message for each peer carries the reads of all shards: at each tick, and as soon as there are `KEYS_PER_MESSAGE`;
+- a node tells `LEADER_KEYS_PER_TICK` of its leaders' reads at most. The leader chooses the victims and counts all reads; for
+  its successor a sample will do;
 - nothing is repeated, and a peer that lags is left out. A lost read makes a choice of victims worse, never wrong.
 """
 
 from functools import partial
-from struct import Struct, pack, unpack_from
+from struct import Struct
 from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
+from raftcache.kv.key_column import encode_column, read_column
 from raftcache.kv.machine import Machine
 from raftcache.node.kinds import KIND_READS
 from raftcache.node.places import Places
@@ -22,6 +25,8 @@ from raftcache.raft.configuration import members_of
 
 KEYS_PER_MESSAGE: Final = 512
 """The receiver counts so many in less than a millisecond."""
+LEADER_KEYS_PER_TICK: Final = 1024
+"""10,000 reads a second. Told in full, reads are a tenth slower."""
 MESSAGES_IN_FLIGHT_MAX: Final = 8
 """For each peer."""
 TIMEOUT_NS: Final = 1_000 * MS
@@ -41,22 +46,30 @@ class SharedReads:
         self._reads: dict[tuple[Replica, int], list[bytes]] = {}
         """Not told yet, by replica and namespace."""
         self._count = 0
+        self._leader_keys_left = LEADER_KEYS_PER_TICK
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica, machine: Machine) -> None:
         """Takes the reads that the replica has just served."""
         hits = machine.table.hits
         for namespace, keys in hits.items():
+            if replica.leads:
+                del keys[self._leader_keys_left :]
+                self._leader_keys_left -= len(keys)
             for at in range(0, len(keys), KEYS_PER_MESSAGE):
                 some = keys[at : at + KEYS_PER_MESSAGE]
                 self._reads.setdefault((replica, namespace), []).extend(some)
                 self._count += len(some)
                 if self._count >= KEYS_PER_MESSAGE:
-                    self.send()
+                    self._send()
         hits.clear()
 
-    def send(self) -> None:
+    def tick(self) -> None:
         """Tells what was collected."""
+        self._leader_keys_left = LEADER_KEYS_PER_TICK
+        self._send()
+
+    def _send(self) -> None:
         messages: dict[NodeId, list[bytes]] = {}
         for (replica, namespace), keys in self._reads.items():
             encoded = encode_keys(keys)
@@ -93,16 +106,10 @@ def peers_of(replica: Replica, places: Places) -> list[tuple[ReplicaId, NodeId]]
 
 def encode_keys(keys: list[bytes]) -> bytes:
     """Count, lengths, keys."""
-    return b"".join([_COUNT.pack(len(keys)), pack(f">{len(keys)}H", *map(len, keys)), *keys])
+    return _COUNT.pack(len(keys)) + encode_column(keys)
 
 
 def read_keys(data: bytes, at: int) -> tuple[list[bytes], int]:
     """The inverse of `encode_keys`, and where they end. Raises: `struct.error`."""
     (count,) = _COUNT.unpack_from(data, at)
-    lengths: tuple[int, ...] = unpack_from(f">{count}H", data, at + _COUNT.size)
-    at += _COUNT.size + 2 * count
-    keys = []
-    for length in lengths:
-        keys.append(data[at : at + length])
-        at += length
-    return keys, at
+    return read_column(data, at + _COUNT.size, count)

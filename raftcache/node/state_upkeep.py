@@ -15,6 +15,7 @@ Rules of this file:
 from collections.abc import Callable
 
 from raftcache.ids import ReplicaId
+from raftcache.kv.machine import STORE_RECORDS
 from raftcache.node.disk_room import starved
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.places import Places
@@ -35,6 +36,9 @@ PAGES_PER_RECORD = 2
 """LMDB's pages are half full at worst, and a large record may take twice its size."""
 ROOM_SHARE = 8
 """A memtable holds at most this part of the room that its state has left."""
+DEBT_BYTES = 64 << 10
+DEBT_RECORDS = 192
+"""A debt of several slices holds the event loop anyway, so they share a commit. Their pages take less than a megabyte."""
 REMOVED_KEYS_MAX = 1024
 """Of one memtable. A scan passes over so many in half a millisecond."""
 REMOVED_TOGETHER_MAX = 256
@@ -152,7 +156,7 @@ class StateUpkeep:
             try:
                 while machine.storing:
                     started_ns = self._surroundings.clock.monotonic_ns()
-                    stored_bytes = machine.store_some()
+                    stored_bytes = machine.store_some(DEBT_RECORDS if self._owed_bytes > DEBT_BYTES else STORE_RECORDS)
                     replica.state.flush()
                     self._surroundings.observer.flushed(self._surroundings.clock.monotonic_ns() - started_ns)
                     self._unstored_bytes -= stored_bytes

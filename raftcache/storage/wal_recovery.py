@@ -184,7 +184,7 @@ def _scan(
         if place < 0:
             break
         offset = place - _MAGIC_OFFSET
-    blank = not batches and not content[SEGMENT_HEADER_BYTES:].strip(b"\0")
+    blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
     return _Scanned(segment, valid, batches, blank)
 
 

@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct, pack, unpack_from
+from struct import Struct
 
 from raftcache.feature_level import CACHE
 from raftcache.ids import Revision, Slot
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.kv.key_column import encode_column, read_column
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.kv.limits import KvLimits, check_key, check_namespace
@@ -63,15 +64,14 @@ class DeleteMany(Operation):
 
     def encode(self, writer: FieldWriter) -> None:
         keys = self.keys
-        lengths = pack(f">{len(keys)}H", *map(len, keys))
-        writer.write(body=(_HEAD.pack(self.as_of, len(keys)), lengths, *keys), namespace=self.namespace)
+        writer.write(body=(_HEAD.pack(self.as_of, len(keys)), encode_column(keys)), namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "DeleteMany":
         reader.allow(STAMPED | EXTENDED)
         as_of, count = reader.unpack(_HEAD)
-        lengths: tuple[int, ...] = unpack_from(f">{count}H", reader.take(2 * count))
-        return DeleteMany([reader.take(size) for size in lengths], as_of, reader.namespace)
+        keys, reader.at = read_column(reader.data, reader.at, count)
+        return DeleteMany(keys, as_of, reader.namespace)
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ The leader chooses by what it has applied, and the keys may change before its en
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct, pack, unpack_from
+from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest
@@ -14,6 +14,7 @@ from raftcache.ids import Slot, Term
 from raftcache.kv import leases
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.kv.key_column import encode_column, read_column
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.layout import DEFAULT_NAMESPACE
 from raftcache.kv.lifetime import continued
@@ -64,16 +65,15 @@ class KeyUpkeep(Operation):
 
     def encode(self, writer: FieldWriter) -> None:
         keys = self.keys
-        lengths = pack(f">{len(keys)}H", *map(len, keys))
-        writer.write(body=(_HEAD.pack(self.term, len(keys)), lengths, *keys), namespace=self.namespace)
+        writer.write(body=(_HEAD.pack(self.term, len(keys)), encode_column(keys)), namespace=self.namespace)
 
 
 def read_upkeep(reader: FieldReader) -> tuple[Term, list[bytes], int]:
     """The inverse of `KeyUpkeep.encode`: term, keys and namespace. Raises: `MalformedBytes`, `struct.error`."""
     reader.allow(STAMPED | EXTENDED)
     term, count = reader.unpack(_HEAD)
-    lengths: tuple[int, ...] = unpack_from(f">{count}H", reader.take(2 * count))
-    return term, [reader.take(size) for size in lengths], reader.namespace
+    keys, reader.at = read_column(reader.data, reader.at, count)
+    return term, keys, reader.namespace
 
 
 @dataclass(slots=True)
