@@ -11,6 +11,10 @@ def parse_address(text: str, *, port_min: int = 0) -> tuple[str, int]:
 
     Raises: `ValueError` with what is wrong, as the end of a sentence that begins with the address.
     """
+    if "://" in text:
+        raise ValueError("is a URL; write only host:port")
+    if "," in text:
+        raise ValueError("is a list; write one host:port")
     host, colon, port = text.rpartition(":")
     if not colon or not host:
         raise ValueError('is not host:port; write "127.0.0.1:7400" or "[::1]:7400"')

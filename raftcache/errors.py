@@ -238,7 +238,7 @@ class Corruption(RaftCacheError):
 
 
 class StorageFull(RaftCacheError):
-    """The disk or the shard is full; the request had no effect."""
+    """The disk, the memory or the shard is full; the request had no effect."""
 
     reason = "STORAGE_FULL"
     definite = True

@@ -45,6 +45,26 @@ CLUSTER_SETTINGS: Final = 2
 """The directory keeps settings of the cluster, and voters keep by the clock what read leases rely on."""
 CACHE: Final = 2
 """Keys expire, and log entries tell the time of day. Also the other commands of a cache."""
+REPAIR: Final = 3
+"""Damage is repaired from other replicas, and backups are saved and restored."""
+EVENT_COPIES: Final = 3
+"""Nodes keep each other's events, and tell facts about their machines."""
+DIRECTORY_PATCHES: Final = 3
+"""A change of the directory is stored, sent and saved as a patch."""
+PLANNER: Final = 3
+"""Nodes report their load, and the directory keeps the settings of healing and balancing."""
+ROLLS: Final = 3
+"""The directory records rolling restarts and upgrades."""
+LOAD_HISTORY: Final = 3
+"""Nodes tell each other their load, latency and hot keys for the console."""
+COMMITS: Final = 3
+"""Fronts send requests to each other, and commit what they computed at a leader."""
+OPS: Final = 3
+"""The directory keeps ops, and the labels and states of nodes."""
+SLEEP: Final = 3
+"""Idle groups sleep, and nodes send pulses for them."""
 
-NEWEST: Final = 2
+NEWEST: Final = 3
 """The newest level that this release knows."""
+FIRST_RELEASES: Final = {1: "0.1.0", 2: "0.2.0", 3: "0.3.0"}
+"""The oldest release that runs at each level."""

@@ -34,8 +34,7 @@ CATALOG_SHARD = ShardId(0)
 NO_REPLICA = ReplicaId(0)
 
 SHARDS_MAX = 1024
-"""Of a cluster, without the catalog: the catalog's directory is one value, and each replica on a node has an LMDB
-environment open."""
+"""Of a cluster, without the catalog: each replica on a node has its own files, and each shard at least 16 slots."""
 
 
 def in_realm(cluster: ClusterId, realm: str) -> ClusterId:

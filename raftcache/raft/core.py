@@ -35,10 +35,10 @@ Caveats:
 """
 
 import random as random_module
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import assert_never
 
-from raftcache.errors import NotLeader, Overloaded, PreconditionFailed, Unavailable
+from raftcache.errors import Corruption, NotLeader, Overloaded, PreconditionFailed, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import (
     ConfigurationChange,
@@ -53,6 +53,7 @@ from raftcache.raft.configuration import (
 )
 from raftcache.raft.configuration import check as check_configuration
 from raftcache.raft.log import LogReader, RaftLog
+from raftcache.raft.mending import LogEnd
 from raftcache.raft.messages import (
     Append,
     AppendReply,
@@ -73,6 +74,7 @@ from raftcache.raft.messages import (
     SnapshotRequest,
     TimeoutNow,
     VoteReply,
+    data_bytes_of,
 )
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
@@ -175,10 +177,10 @@ class RaftStatus:
 class _Owed:
     """What the next `Ready` owes the shell, but for what the log knows itself."""
 
-    messages: list[Message] = field(default_factory=list)
-    messages_after_persist: list[Message] = field(default_factory=list)
-    read_states: list[ReadState] = field(default_factory=list)
-    reads_dropped: list[int] = field(default_factory=list)
+    messages: list[Message]
+    messages_after_persist: list[Message]
+    read_states: list[ReadState]
+    reads_dropped: list[int]
 
 
 class Raft:
@@ -199,7 +201,7 @@ class Raft:
         random: random_module.Random,
         now_ns: int,
         committed: Index = Index(0),
-        vote_floor: tuple[Term, Index] | None = None,
+        vote_floor: LogEnd | None = None,
     ) -> None:
         """A replica as its storage remembers it.
 
@@ -229,7 +231,7 @@ class Raft:
         self._campaign_write = 0
         """Number of the `Ready` that carries the own vote of this campaign; 0 = not handed out yet."""
         self.vote_floor = vote_floor
-        """Set while in limbo. The shell may forget its durable copy once this is None again."""
+        """Set from damage until a leader has confirmed the refilled log. The shell's durable copy may follow it late."""
 
         # Membership. Invariant: ascending indexes; the first is committed, the last is in force.
         first = Index(log.first_index() - 1)
@@ -293,7 +295,7 @@ class Raft:
         wiped disk. Never on a healthy node."""
 
         self._ready_number = 0
-        self._owed = _Owed()
+        self._owed = _Owed([], [], [], [])
 
     # --- what the shell reads ---------------------------------------------------------------------------------------
 
@@ -317,13 +319,22 @@ class Raft:
         """Whether the state is lost and a snapshot is awaited: no campaign, no reads, no applies until then."""
         return self.log.state_lost
 
+    @property
+    def in_limbo(self) -> bool:
+        """Whether the log lacks entries that it may have acknowledged."""
+        return self.vote_floor is not None and (self.log.last_term, self.log.last_index) < self.vote_floor
+
+    def may_mend(self) -> bool:
+        """Whether `mend` takes entries: no leader is there to send them."""
+        return self.role is not Role.LEADER and not self._hears_a_leader() and not self.log.restoring
+
     def committed_in_own_term(self) -> bool:
         """Leader: whether an entry of its own term is committed, so that `commit` is truly the group's (thesis §6.4)."""
         return self.role is Role.LEADER and self.log.commit >= self._term_start
 
     def promotable(self) -> bool:
         """Whether this replica may campaign: a voter with its state and its log intact, and a disk that answers."""
-        if self.log.state_lost or self.log.restoring or self.vote_floor is not None or self.log.hangs:
+        if self.log.state_lost or self.log.restoring or self.in_limbo or self.log.hangs:
             return False
         if is_voter(self.configuration, self.id):
             return True
@@ -395,6 +406,8 @@ class Raft:
         """One unit of time has passed. `now_ns`: see `step`."""
         self._now_ns = now_ns
         self._ticks += 1
+        if self.vote_floor is not None:
+            self._maybe_leave_limbo()
         if self.role is Role.LEADER:
             self._tick_leader()
         else:
@@ -602,6 +615,74 @@ class Raft:
         # Wait for the acknowledgement (it follows an installed snapshot), or for the next heartbeat's answer.
         progress.paused = True
 
+    def report_log_end(self, peer: ReplicaId, end: LogEnd) -> None:
+        """Leader: the damaged log of `peer` ends so. It is probed again, which in an idle group nothing else would cause."""
+        progress = self.progress.get(peer)
+        if progress is not None and (end[1] < progress.match or self.log.term(end[1]) != end[0]):
+            self.report_unreachable(peer)
+
+    def lower_floor(self, end: LogEnd) -> None:
+        """The log of a leader ends so, as it said *after* this replica was opened."""
+        # Raft §5.3, Leader Append-Only: nothing that was acknowledged up to that leader's term lies beyond.
+        if self.vote_floor is not None and end[0] >= self.vote_floor[0]:
+            self.vote_floor = min(self.vote_floor, end)
+
+    def mend(self, previous_term: Term, entries: list[Entry]) -> None:
+        """Takes entries from any replica, if they follow an entry of this log that has `previous_term`; see `mending`."""
+        log, previous = self.log, Index(entries[0].index - 1)
+        if not self.may_mend() or previous < log.commit or log.term(previous) != previous_term:
+            return
+        # Only a floor can stand for entries that give way.
+        if previous < log.last_index and not self.in_limbo:
+            return
+        # Raft §5.1: the current term is never below the log's. And a campaign speaks of the log as it was.
+        self._become_follower(max(self.term, entries[-1].term), NO_REPLICA)
+        if unknown := self._drop_known(entries):
+            self._append_received(unknown)
+
+    # --- sleep: the shell withholds ticks, and stands in for heartbeats -----------------------------------------------
+
+    def is_level_at(self, term: Term, index: Index) -> bool:
+        """Whether the log ends so in the present term, undamaged and committed, and the state is there."""
+        log = self.log
+        intact = self.vote_floor is None and not log.state_lost and not log.restoring
+        return intact and self.term == log.last_term == term and log.commit == log.last_index == index
+
+    def is_idle(self) -> bool:
+        """Whether only heartbeats need ticks."""
+        return (
+            self.leader != NO_REPLICA
+            and self.is_level_at(self.term, self.log.applied)
+            and self.lead_transferee == NO_REPLICA
+            and not (self._reads or self._forwarded or self.log.hangs or self.log.writes_in_flight)
+        )
+
+    def may_sleep(self, since_ns: int) -> bool:
+        """Idle leader: whether each follower is silent, or has everything and has answered since then, as a majority has."""
+        for peer, progress in self.progress.items():
+            if peer != self.id and progress.answers:
+                level = progress.state is ProgressState.REPLICATE and progress.match == self.log.last_index
+                if not level or progress.state_lost or progress.read_position < since_ns:
+                    return False
+        return self._answered_position() >= since_ns and not self.has_ready()
+
+    def sleep(self) -> None:
+        """Leader: the followers that answer count as active until `wake_leader`."""
+        for progress in self.progress.values():
+            progress.recent_active = progress.answers
+
+    def wake_leader(self, now_ns: int) -> None:
+        """The next tick sends heartbeats, and a majority has one election timeout to answer."""
+        self._now_ns = now_ns
+        self._heartbeat_elapsed, self._election_elapsed = self.config.heartbeat_ticks, 0
+        for progress in self.progress.values():
+            progress.silent, progress.recent_active = not progress.answers, False
+
+    def heard_leader(self, at_ns: int, *, ticks_ago: int) -> None:
+        """Follower: the shell has heard from the leader of this term, as by a heartbeat."""
+        self._heard_ns = max(self._heard_ns, at_ns)
+        self._election_elapsed = ticks_ago
+
     # --- output -----------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
@@ -640,7 +721,7 @@ class Raft:
             if self.role is Role.CANDIDATE:
                 self._campaign_write = number
         entries, snapshot, keeps_log = self.log.take_unwritten(number, also=hard_state is not None)
-        owed, self._owed = self._owed, _Owed()
+        owed, self._owed = self._owed, _Owed([], [], [], [])
         return Ready(
             number=number,
             hard_state=hard_state,
@@ -808,6 +889,9 @@ class Raft:
             self._maybe_request_snapshot()
         if self._election_elapsed >= self.randomized_timeout_ticks and self.promotable():
             self.campaign(self._now_ns)
+        elif self.in_limbo and self.leader != NO_REPLICA and self._election_elapsed >= self.randomized_timeout_ticks:
+            # No campaign makes it forget a silent leader, and alarms must see a shard that is stuck.
+            self._become_follower(self.term, NO_REPLICA)
 
     def _request_votes(self, *, term: Term, pre: bool, transfer: bool) -> None:
         # A question promises nothing. A campaign does: that this replica has this log, and voted for itself in this term.
@@ -875,6 +959,8 @@ class Raft:
                 self._abort_transfer()
         if self._election_elapsed >= self.config.election_timeout_ticks:
             self._election_elapsed = 0
+            for progress in self.progress.values():
+                progress.age_request()
             if self.config.check_quorum and not self._quorum_is_active():
                 # Thesis §6.2: a leader that cannot reach a majority steps down, so that clients look for another.
                 self._become_follower(self.term, NO_REPLICA)
@@ -906,13 +992,20 @@ class Raft:
     def _on_heartbeat(self, message: Heartbeat) -> None:
         self._follow(message.from_)
         commit = message.commit
-        if commit > self.log.last_index:
+        if not self._may_commit_by_heartbeat(commit):
+            commit = self.log.commit
+        elif commit > self.log.last_index:
             # We acknowledged this entry once, and have it no more. Safe (we can only lag), but worth an alarm.
             self.log_regressions += 1
             commit = self.log.last_index
         self._commit_to(commit)
         # Says nothing about entries, so a slow disk does not hold it back.
         self._owed.messages.append(HeartbeatReply(message.from_, self.id, self.term, message.read_position))
+
+    def _may_commit_by_heartbeat(self, commit: Index) -> bool:
+        """A heartbeat relies on what this replica acknowledged. After damage other entries may stand there: truncated ones that
+        came back. An entry of the leader's own term is beyond doubt."""
+        return self.vote_floor is None or self.log.term(commit) == self.term
 
     def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
         progress = self.progress.get(message.from_)
@@ -1018,8 +1111,12 @@ class Raft:
         size = 0
         if with_entries:
             hi = Index(self.log.last_index + 1)
-            entries = self.log.entries(progress.next, hi, self.config.append_bytes_max)
-            size = sum([len(entry.data) for entry in entries])
+            try:
+                entries = self.log.entries(progress.next, hi, self.config.append_bytes_max)
+            except Corruption:
+                # Storage knows it now, and the shell repairs it. Only this follower has to wait.
+                return False
+            size = data_bytes_of(entries)
         commit = self.log.commit
         self._owed.messages.append(Append(peer, self.id, self.term, previous, previous_term, commit, entries))
         progress.sent(len(entries), size, commit)
@@ -1316,6 +1413,7 @@ class Raft:
             return
         progress.recent_active = True
         progress.state_lost = True
+        progress.timeouts_unasked = 0
         if message.from_ == self.lead_transferee:
             self._abort_transfer()
         if progress.snapshot_requested or progress.state is ProgressState.SNAPSHOT:

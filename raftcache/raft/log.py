@@ -24,11 +24,14 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import Entry, SnapshotMeta
+from raftcache.raft.messages import Entry, SnapshotMeta, data_bytes_of
 
 RECENT_BYTES_MAX = 16 << 20
 """Entries that are durable but not yet handed out for apply stay in memory up to twice the in-flight window of a leader
 (8 MiB); beyond that, or while nothing can be applied, they are read back from storage when their turn comes."""
+PAGE_ENTRIES_MAX = 64
+"""Entries handed out for apply at once: a few milliseconds. A bound on bytes alone admits tens of thousands of small entries, and a
+node that replays them is silent for longer than an election timeout."""
 
 
 class LogReader(Protocol):
@@ -197,7 +200,7 @@ class RaftLog:
         assert last.index == self.last_index + len(entries), f"a gap in [{first.index}, {last.index}]"
         assert first.term >= self.last_term, f"term goes back from {self.last_term} to {first.term} at {first.index}"
         self._recent += entries
-        self._recent_bytes += _size(entries)
+        self._recent_bytes += data_bytes_of(entries)
         self.last_index = last.index
         self.last_term = last.term
 
@@ -213,7 +216,7 @@ class RaftLog:
             self.offset = index
         else:
             del self._recent[index - self.offset :]
-        self._recent_bytes = _size(self._recent)
+        self._recent_bytes = data_bytes_of(self._recent)
         keep = Index(index - 1)
         self.last_index, self.last_term = keep, term
         self._cut_durability(keep)
@@ -325,7 +328,7 @@ class RaftLog:
         """Hands out committed entries in order, never above what is durable here (etcd #14370), in bounded pages."""
         if not self.can_apply():
             return []
-        hi = Index(min(self.commit, self.durable) + 1)
+        hi = Index(min(self.commit, self.durable, self.applying + PAGE_ENTRIES_MAX) + 1)
         entries = self.entries(Index(self.applying + 1), hi, bytes_max)
         self.applying = entries[-1].index
         self._trim()
@@ -344,10 +347,6 @@ class RaftLog:
             through = self.durable
         count = through + 1 - self.offset
         if count > 0:
-            self._recent_bytes -= _size(self._recent[:count])
+            self._recent_bytes -= data_bytes_of(self._recent[:count])
             del self._recent[:count]
             self.offset = Index(self.offset + count)
-
-
-def _size(entries: list[Entry]) -> int:
-    return sum([len(entry.data) for entry in entries])

@@ -8,6 +8,7 @@ Rules of this file:
 Sources: Raft (Ongaro & Ousterhout, extended version) Figure 2; Ongaro's thesis sections 3 to 6.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -33,6 +34,14 @@ class Entry:
     index: Index
     kind: EntryKind
     data: bytes
+
+
+def data_bytes_of(entries: Sequence[Entry]) -> int:
+    """A plain loop: mostly there is one entry, and `sum` over a list costs several times as much."""
+    size = 0
+    for at in range(len(entries)):
+        size += len(entries[at].data)
+    return size
 
 
 @dataclass(slots=True, frozen=True)

@@ -17,6 +17,9 @@ from enum import IntEnum
 
 from raftcache.ids import Index
 
+TIMEOUTS_UNASKED_MAX = 3
+"""Allows for one lost request, and for timeouts that are out of step."""
+
 
 class ProgressState(IntEnum):
     """How entries flow to a follower. The values appear in metrics."""
@@ -91,6 +94,7 @@ class Progress:
         "snapshot_requested",
         "state",
         "state_lost",
+        "timeouts_unasked",
     )
 
     def __init__(self, *, match: Index, next_: Index, inflights: Inflights) -> None:
@@ -112,6 +116,8 @@ class Progress:
         """A snapshot that the follower asked for (its state is lost, its log is not) is on its way; replication goes on."""
         self.state_lost = False
         """It asked for a snapshot because its state is lost, and none has arrived: it votes, and cannot lead."""
+        self.timeouts_unasked = 0
+        """While `state_lost`: election timeouts since its last request in which it has answered."""
         self.recent_active = True
         """Something was heard from it since the last quorum check. True at first, so that a newcomer gets its time."""
         self.silent = False
@@ -122,6 +128,13 @@ class Progress:
         """The newest read position it has confirmed (thesis §6.4)."""
 
     # --- transitions ------------------------------------------------------------------------------------------------
+
+    def age_request(self) -> None:
+        """An election timeout has passed. A follower without a state asks once in each. One that answers and asks no more has a
+        state: its last request crossed the snapshot."""
+        if self.state_lost and self.recent_active and not self.snapshot_requested:
+            self.timeouts_unasked += 1
+            self.state_lost = self.timeouts_unasked <= TIMEOUTS_UNASKED_MAX
 
     def become_probe(self) -> None:
         """It is no longer known where the logs agree. After a snapshot, what it brought is taken for the best guess."""

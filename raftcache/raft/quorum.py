@@ -41,12 +41,16 @@ def majority_index(acknowledged: Sequence[int]) -> int:
         return UNBOUNDED
     if count == 1:
         return acknowledged[0]
+    if count == 3:
+        a, b, c = acknowledged[0], acknowledged[1], acknowledged[2]
+        return max(min(a, b), min(max(a, b), c))
     return sorted(acknowledged)[count - majority_of(count)]
 
 
 def joint_index(incoming: Sequence[int], outgoing: Sequence[int]) -> int:
     """Thesis §4.3: agreement needs a majority of each half."""
-    return min(majority_index(incoming), majority_index(outgoing))
+    index = majority_index(incoming)
+    return min(index, majority_index(outgoing)) if outgoing else index
 
 
 def majority_vote(voters: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:

@@ -165,8 +165,8 @@ GUARDS = [
         "test_snapshots::test_replica_without_its_state_votes_but_does_not_campaign",
         (
             (
-                "if self.log.state_lost or self.log.restoring or self.vote_floor is not None or self.log.hangs:",
-                "if self.log.restoring or self.vote_floor is not None or self.log.hangs:",
+                "if self.log.state_lost or self.log.restoring or self.in_limbo or self.log.hangs:",
+                "if self.log.restoring or self.in_limbo or self.log.hangs:",
             ),
         ),
     ),
@@ -273,7 +273,7 @@ GUARDS = [
         "test_ready::test_committed_entries_wait_for_the_local_disk",
         (
             ("            and self.applying < self.durable\n", ""),
-            ("hi = Index(min(self.commit, self.durable) + 1)", "hi = Index(self.commit + 1)"),
+            ("hi = Index(min(self.commit, self.durable, ", "hi = Index(min(self.commit, "),
         ),
         module="log",
     ),

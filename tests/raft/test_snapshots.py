@@ -454,6 +454,24 @@ def test_requested_snapshot_is_under_way_once() -> None:
     assert len(only(shell.deliver(request), InstallSnapshot)) == 1
 
 
+@pytest.mark.parametrize("asks_on", [False, True])
+def test_request_that_crossed_its_snapshot_is_forgotten(asks_on: bool) -> None:
+    """The follower refuses the second snapshot as old, and must not pass for one without a state until the term ends."""
+    shell = Shell(1).become_leader(acknowledged_by=(2, 3))
+    shell.checkpoint()
+    request = SnapshotRequest(ONE, TWO, Term(2), Index(1))
+    for ok in (True, False):
+        shell.deliver(request)
+        shell.call("report_snapshot", TWO, ok)
+    for tick in range(6 * ELECTION_TICKS):
+        shell.tick()
+        shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
+        if asks_on and tick % ELECTION_TICKS == 0:
+            shell.deliver(request)
+            shell.call("report_snapshot", TWO, False)
+    assert asks_on != shell.raft.may_take_over(TWO)
+
+
 def test_wish_for_a_checkpoint_ends_with_the_leadership() -> None:
     """Who does not lead any more needs no checkpoint for a follower's sake."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
