@@ -16,7 +16,7 @@ import difflib
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import MISSING, Field, dataclass, fields
+from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import assert_never
 
@@ -30,7 +30,7 @@ from raftcache.config.quantities import (
     parse_size,
 )
 from raftcache.config.rules import check
-from raftcache.config.settings import Config, Kind, Setting
+from raftcache.config.settings import AUTO, Config, Kind, Setting
 from raftcache.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
@@ -79,6 +79,15 @@ def load(
     )
     check(config)
     return config
+
+
+def as_environment(config: Config) -> dict[str, str]:
+    """The variables from which `load` reads these very settings."""
+    return {
+        f"{ENVIRONMENT_PREFIX}{section}__{key}".upper(): str(value)
+        for section, values in asdict(config).items()
+        for key, value in values.items()
+    }
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
@@ -223,6 +232,8 @@ def _read(path: str, setting: Setting, found: Found) -> Value:
                 return text
             case Kind.SIZE | Kind.DURATION_MS | Kind.DURATION_US | Kind.COUNT:
                 return _in_range(setting, _whole_number(setting, raw))
+            case Kind.COUNT_OR_AUTO:
+                return AUTO if raw == AUTO else str(_read(path, replace(setting, kind=Kind.COUNT), found))
             case Kind.RATIO:
                 return _ratio(setting, raw)
             case Kind.FLAG:
@@ -273,7 +284,7 @@ def format_value(setting: Setting, number: int) -> str:
     """A whole number in the unit of its setting, as a person writes it, without quotes."""
     if setting.kind is Kind.SIZE:
         return format_size(number)
-    if setting.kind is Kind.COUNT:
+    if setting.kind in (Kind.COUNT, Kind.COUNT_OR_AUTO):
         return str(number)
     return format_duration(number, unit=setting.kind.value)
 

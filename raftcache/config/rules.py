@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftcache.addresses import parse_address
+from raftcache.config.processes import port_problem
 from raftcache.config.quantities import format_size
-from raftcache.config.settings import FRAME_OVERHEAD_BYTES, OPERATION_OVERHEAD_BYTES, Config
+from raftcache.config.settings import AUTO, FRAME_OVERHEAD_BYTES, MEMORY_BYTES_MIN, OPERATION_OVERHEAD_BYTES, Config
 from raftcache.errors import ConfigError
+from raftcache.labels import LABEL_RULE, LABELS, is_label
 
 HEARTBEATS_PER_ELECTION_MIN = 5
 """etcd's rule: with fewer, one lost heartbeat and a slow disk together start an election."""
@@ -38,6 +40,12 @@ def violations(config: Config) -> Iterator[Violation]:
     yield from _sizes(config)
     yield from _addresses(config)
     yield from _tls(config)
+    yield from _processes(config)
+    for label in LABELS:
+        if (value := getattr(config.node, label)) and not is_label(value):
+            yield Violation(f"node.{label}", f"takes {LABEL_RULE}")
+    if config.redis.keyspace_events.strip("KEA$gxe"):
+        yield Violation("redis.keyspace_events", "takes only the letters K, E, A, $, g, x and e")
 
 
 def _timing(config: Config) -> Iterator[Violation]:
@@ -125,6 +133,7 @@ def _limits(config: Config) -> tuple[_Demand, ...]:
 def _room_for_limits(config: Config) -> tuple[_Demand, ...]:
     limits, raft, storage = config.limits, config.raft, config.storage
     return (
+        ("limits.memory_bytes_max", limits.memory_bytes_max or MEMORY_BYTES_MIN, MEMORY_BYTES_MIN, "a node"),
         ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "all that one frame brings"),
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
@@ -148,7 +157,8 @@ def _room_for_limits(config: Config) -> tuple[_Demand, ...]:
 class _Port(NamedTuple):
     name: str
     address: str
-    advertised: str
+    advertised: str | None
+    """None: nobody is told of this port."""
     certificate: str
     certificate_setting: str
 
@@ -156,12 +166,17 @@ class _Port(NamedTuple):
 def _ports(config: Config) -> tuple[_Port, ...]:
     """Every port that a node opens, and the certificate without which it stays on this machine."""
     listen, tls = config.listen, config.tls
+    optional = (
+        _Port("redis", listen.redis, None, tls.client_cert, "client_cert"),
+        _Port("redis_cluster", listen.redis_cluster, listen.advertise_redis_cluster, tls.client_cert, "client_cert"),
+    )
     return (
         _Port("client", listen.client, listen.advertise_client, tls.client_cert, "client_cert"),
         _Port("peer", listen.peer, listen.advertise_peer, tls.peer_cert, "peer_cert"),
-        # The admin port has no TLS of its own and shows no data; beyond loopback it opens where the operator has thought
+        # The admin port has no TLS of its own and shows no values; beyond loopback it opens where the operator has thought
         # of security at all, one way or the other.
         _Port("admin", listen.admin, listen.advertise_admin, tls.peer_cert, "peer_cert"),
+        *(port for port in optional if port.address),
     )
 
 
@@ -172,7 +187,7 @@ def _addresses(config: Config) -> Iterator[Violation]:
             yield Violation(f"listen.{port.name}", "is empty; write host:port")
             continue
         host, number = parse_address(port.address)
-        if is_wildcard(host) and not port.advertised:
+        if is_wildcard(host) and port.advertised == "":
             yield Violation(
                 f"listen.advertise_{port.name}",
                 f"is needed, because listen.{port.name} is the wildcard {port.address}, which nobody can dial",
@@ -182,6 +197,19 @@ def _addresses(config: Config) -> Iterator[Violation]:
         if number and (host, number) in taken:
             yield Violation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
         taken[host, number] = port.name
+
+
+def _processes(config: Config) -> Iterator[Violation]:
+    if config.node.processes == "1":
+        return
+    count = 1 if config.node.processes == AUTO else int(config.node.processes)
+    if problem := port_problem(config.listen, count):
+        yield Violation("node.processes", problem)
+    if 0 < (memory := config.limits.memory_bytes_max) < count * MEMORY_BYTES_MIN:
+        yield Violation(
+            "node.processes",
+            f"{count} nodes need {format_size(count * MEMORY_BYTES_MIN)} of memory, and the limit is {format_size(memory)}",
+        )
 
 
 def _tls(config: Config) -> Iterator[Violation]:

@@ -31,6 +31,14 @@ SESSION_REPLY_BYTES_CEILING = 32 * MIB
 """A transaction stands in one log entry, a session with its kept replies in one record. These five are `kv.limits`'
 constants, which this layer cannot import; a test compares them."""
 
+MEMORY_BYTES_MIN = 256 * MIB
+"""An idle node takes a quarter of it, and a quarter is its reserve."""
+
+PROCESSES_MAX = 256
+"""Of one host: the cores of the largest machines."""
+
+AUTO = "auto"
+
 FRAME_OVERHEAD_BYTES = 64 * KIB
 """Room in a frame for headers, message fields and the sessions' stamps around the bytes that are counted."""
 
@@ -49,6 +57,7 @@ class Kind(Enum):
     DURATION_MS = "ms"
     DURATION_US = "us"
     COUNT = "count"
+    COUNT_OR_AUTO = "count or auto"
     RATIO = "ratio"
     FLAG = "flag"
     CHOICE = "choice"
@@ -94,6 +103,10 @@ def _count(default: int, lo: int, hi: int, *, about: str) -> int:
     return field(default=default, metadata={_KEY: Setting(Kind.COUNT, about, lo, hi)})
 
 
+def _count_or_auto(default: str, lo: int, hi: int, *, about: str) -> str:
+    return field(default=default, metadata={_KEY: Setting(Kind.COUNT_OR_AUTO, about, lo, hi)})
+
+
 def _ratio(default: float, *, about: str) -> float:
     return field(default=default, metadata={_KEY: Setting(Kind.RATIO, about, 0.0, 1.0)})
 
@@ -117,8 +130,21 @@ class Node:
     name: str = _text("", about="Shown in lists and logs. Empty: the host's name.")
     data_dir: str = _text(
         "raftcache-data",
-        about="Everything the node keeps on disk; one directory per node, on a local file system.\n"
+        about="Everything the node keeps on disk; on a local file system.\n"
         "Relative paths start at the working directory.",
+    )
+    processes: str = _count_or_auto(
+        "1",
+        1,
+        PROCESSES_MAX,
+        about="Nodes that this host runs, each in a process of its own. They share data_dir and limits.memory_bytes_max. `auto`: one\n"
+        "for each core that the host or container may use. Their `host` is `name`, unless it is set.",
+    )
+    zone: str = _text("", about="A shard's replicas are spread over zones. Empty: as `raftcache node label` says.")
+    rack: str = _text("", about="Within a zone they are spread over racks. Empty: as `raftcache node label` says.")
+    host: str = _text(
+        "",
+        about="Two replicas of a shard never share a host. Empty: as `raftcache node label` says; else the node is a host of its own.",
     )
     realm: str = _text(
         "",
@@ -135,13 +161,21 @@ class Listen:
     peer: str = _address("127.0.0.1:7401", about="The other nodes.")
     admin: str = _address(
         "127.0.0.1:7402",
-        about="Plain HTTP, read only: /metrics /livez /readyz /version. Shows no keys and no values.",
+        about="Plain HTTP, read only: /metrics /livez /readyz /version, and the console. Shows no values.",
     )
+    redis: str = _address("", about="Redis' protocol, spoken as one server that has all keys. Empty: off.")
+    redis_cluster: str = _address("", about="Redis' protocol, spoken as a node of a Redis Cluster. Empty: off.")
     advertise_client: str = _address(
         "", about="What clients should dial. Empty: the same as `client`; needed where that is a wildcard (0.0.0.0)."
     )
     advertise_peer: str = _address("", about="What the other nodes should dial. Empty: the same as `peer`.")
     advertise_admin: str = _address("", about="What operators' tools should dial. Empty: the same as `admin`.")
+    advertise_redis_cluster: str = _address(
+        "", about="What Redis Cluster clients should dial. Empty: the same as `redis_cluster`."
+    )
+    port_step: int = _count(
+        10, 1, 10_000, about="With node.processes, the own ports of node n are the ports above plus n times this."
+    )
 
     @property
     def advertised_client(self) -> str:
@@ -189,6 +223,13 @@ class Storage:
         "commands of 130 bytes, some 5 s. With states of gigabytes checkpoints are rarer, so that they take at most a third of a\n"
         "node's time; the log may then grow to log_bytes_max. With many shards they are more frequent: each shard has its share\n"
         "of half of log_bytes_max.",
+    )
+    scrub_bytes_per_second: int = _size(
+        2 * MIB,
+        0,
+        GIB,
+        about="How fast the node rereads its records, checkpoints and log to find damage; 0 turns that off.\n"
+        "A record counts as 1.5 KiB at least, and a pass as 64 MiB.",
     )
     trailing_log_bytes: int = _size(
         16 * MIB,
@@ -257,6 +298,13 @@ class Raft:
         about="A leader's heartbeat interval. At 200 ms 64 idle shards take two thirds of the CPU time that they take at 100 ms\n"
         "(etcd's interval). Five heartbeats must be lost before an election begins.",
     )
+    sleep_after_ticks: int = _count(
+        20,
+        0,
+        36_000,
+        about="A shard that was idle for so long sleeps: one message between two nodes replaces the heartbeats of all such shards.\n"
+        "A request wakes it at once, and failover takes no longer. 0: replicas on this node never sleep.",
+    )
     election_timeout_ticks: int = _count(
         10,
         5,
@@ -315,6 +363,13 @@ class Raft:
         about="A learner this close to its leader has caught up and may be made a voter (thesis section 4.2.1).",
     )
     snapshots_out_max: int = _count(2, 1, 64, about="Snapshots that the node sends at once. Each slows other traffic.")
+    snapshot_bytes_per_second: int = _size(
+        256 * MIB,
+        0,
+        1 * TIB,
+        about="Pace of each snapshot: two of them take less than half of 10 Gbit/s. A slower network or disk sets its own pace; lower\n"
+        "this there if clients should keep more of it. 0: no limit.",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,6 +440,14 @@ class Limits:
         about="... and their bytes: four times raft.uncommitted_bytes_max. The same limit holds for requests that have arrived in\n"
         "part and answers that clients do not read, of all connections; beyond it the one that holds most is closed.",
     )
+    memory_bytes_max: int = _size(
+        0,
+        0,
+        16 * TIB,
+        about="Memory of the node, without the page cache; at least 256 MiB. The limit of its cgroup and the size of the machine hold\n"
+        "too; 0: only those. Below 4 GiB the defaults of buffers shrink to fit. Near the limit the node refuses writes and hands\n"
+        "its leaderships over. With node.processes it is divided among the nodes.",
+    )
     patience_ms: int = _duration_ms(
         5_000,
         10,
@@ -444,6 +507,48 @@ class Front:
 
 
 @dataclass(frozen=True, slots=True)
+class Redis:
+    """The ports `listen.redis` and `listen.redis_cluster`."""
+
+    deadline_ms: int = _duration_ms(
+        4_000,
+        100,
+        600_000,
+        about="How long a command is retried before it is answered with TRYAGAIN (no effect) or UNCERTAIN. Keep it above the\n"
+        "time of an election, and below the clients' socket timeout: a client that times out may send a write twice.",
+    )
+    database_bytes_max: int = _size(
+        GIB,
+        0,
+        16 * TIB,
+        about="A database that this node creates evicts its least recently used keys beyond this size; 0: no limit, no eviction.\n"
+        "`raftcache namespace set redis-0` changes a database that exists.",
+    )
+    keyspace_events: str = _text(
+        "AKE",
+        about="Redis' notify-keyspace-events. K, E: on keyspace, keyevent channels; $ set, g del, x expired, e evicted, A all four.\n"
+        "Events cost nothing while nobody subscribes to them.",
+    )
+    strict_multi: bool = _flag(
+        False, about="Refuse a MULTI whose keys lie in several slots. Otherwise it runs, and is atomic in each slot."
+    )
+    script_cpu_ms: int = _duration_ms(
+        250,
+        20,
+        500,
+        about="CPU time after which a Lua script is stopped, without effect. The node's other scripts wait meanwhile.",
+    )
+    script_memory_bytes: int = _size(
+        64 << 20, 16 << 20, 1 << 30, about="Memory of the Lua interpreter, uncollected garbage included."
+    )
+    strict_order: bool = _flag(
+        False,
+        about="Run the commands of a connection one after the other, at a round trip each. Otherwise a pipeline keeps its order\n"
+        "within each slot, and different slots run side by side.",
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class Telemetry:
     """Metrics and traces."""
 
@@ -457,6 +562,27 @@ class Telemetry:
         0,
         100_000,
         about="A node with more shards than this reports no metrics per shard, only their sums: 12 series each add up.",
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Console:
+    """The web console at `listen.admin`, and its JSON. Whoever reaches that port may read them."""
+
+    enabled: bool = _flag(True, about="Serve the console here. Consoles of other nodes show this node in any case.")
+    hosts: str = _text(
+        "",
+        about="Further DNS names under which people open the console, separated by commas. IP addresses, localhost, the host's\n"
+        "name and the advertised names always work. Other names are refused, against DNS rebinding.",
+    )
+    key_names: str = _choice(
+        "auto",
+        "auto",
+        "never",
+        "local",
+        "always",
+        about="Who sees the names of the cluster's hot keys here. `local`: callers on this machine, SSH tunnels included.\n"
+        "`auto` is `never` if the client port has TLS, and else `local`.",
     )
 
 
@@ -485,5 +611,7 @@ class Config:
     raft: Raft = field(default_factory=Raft)
     limits: Limits = field(default_factory=Limits)
     front: Front = field(default_factory=Front)
+    redis: Redis = field(default_factory=Redis)
     telemetry: Telemetry = field(default_factory=Telemetry)
+    console: Console = field(default_factory=Console)
     log: Log = field(default_factory=Log)

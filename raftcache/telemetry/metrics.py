@@ -31,26 +31,31 @@ NS_PER_SECOND = 1_000_000_000
 class Tally:
     """Observations of one kind, counted by bucket. Belongs to one thread, the event loop's, which also scrapes."""
 
-    __slots__ = ("_bounds", "_counts", "_sum")
+    __slots__ = ("_sum", "bounds", "counts")
 
     def __init__(self, bounds: Iterable[float]) -> None:
         """`bounds`: of the buckets, ascending, each inclusive; beyond the last there is one more."""
-        self._bounds = tuple(bounds)
-        self._counts = [0] * (len(self._bounds) + 1)
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
         self._sum = 0.0
 
-    def observe(self, amount: float) -> None:
-        """Counts `amount` in."""
-        self._counts[bisect_left(self._bounds, amount)] += 1
-        self._sum += amount
+    def observe(self, amount: float, count: int = 1) -> None:
+        """Counts `amount` in, so many times."""
+        self.counts[bisect_left(self.bounds, amount)] += count
+        self._sum += amount * count
+
+    def absorb(self, other: "Tally") -> None:
+        """Counts in all that another one with the same bounds has observed."""
+        self.counts = [own + more for own, more in zip(self.counts, other.counts, strict=True)]
+        self._sum += other._sum
 
     def add_to(self, family: HistogramMetricFamily, labels: list[str]) -> None:
         """What was observed so far, as a series of the family."""
         bounds = [
             floatToGoString(bound)  # type: ignore[no-untyped-call] # the package leaves it untyped
-            for bound in (*self._bounds, float("inf"))
+            for bound in (*self.bounds, float("inf"))
         ]
-        counts = [float(count) for count in accumulate(self._counts)]
+        counts = [float(count) for count in accumulate(self.counts)]
         family.add_metric(labels, list(zip(bounds, counts, strict=True)), self._sum)
 
 
@@ -102,14 +107,22 @@ class Metrics:
         """Something happened that has a name in `names.EVENTS`."""
         self._events[name].inc()
 
-    def rpc(self, method: str, code: str, took_ns: int) -> None:
-        """A call is over. `method` and `code` come from fixed sets: the service's methods, gRPC's codes."""
+    def rpc(self, method: str, code: str, took_ns: int, count: int = 1) -> None:
+        """So many calls are over. `method` and `code` come from fixed sets: the service's methods, gRPC's codes."""
         answered = (method, code)
-        self._rpc_handled[answered] = self._rpc_handled.get(answered, 0) + 1
+        self._rpc_handled[answered] = self._rpc_handled.get(answered, 0) + count
         seconds = self._rpc_seconds.get(method)
         if seconds is None:
             seconds = self._rpc_seconds[method] = Tally(names.RPC_SECONDS.buckets)
-        seconds.observe(took_ns / NS_PER_SECOND)
+        seconds.observe(took_ns / NS_PER_SECOND, count)
+
+    def rpc_seconds(self, *methods: str) -> Tally:
+        """The durations of all calls of these methods so far."""
+        total = Tally(names.RPC_SECONDS.buckets)
+        for method in methods:
+            if method in self._rpc_seconds:
+                total.absorb(self._rpc_seconds[method])
+        return total
 
     def describe(self) -> Iterator[MetricFamily]:
         """The families, so that the registry knows their names and refuses them to others."""
@@ -193,21 +206,30 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards)),
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
+    (names.NODE_IN_LIMBO, lambda node: sum(sample.in_limbo for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
+    (names.NODE_MEMORY_LIMIT, lambda node: node.memory_limit_bytes),
+    (names.NODE_MEMORY_FREE, lambda node: node.memory_free_bytes),
+    (names.NODE_DISK_FULL, lambda node: int(node.disk_full)),
+    (names.NODE_MEMORY_FULL, lambda node: int(node.memory_full)),
     (names.EVICTION_STALLS, lambda node: node.eviction_stalls),
     (names.NODE_WAL_BYTES, lambda node: node.wal_bytes),
     (names.RPC_INFLIGHT, lambda node: node.in_flight_requests),
     (names.RPC_INFLIGHT_BYTES, lambda node: node.in_flight_bytes),
     (names.LEASES, lambda node: node.leases),
+    (names.REPLICAS_ASLEEP, lambda node: node.replicas_asleep),
     (names.LOCKS, lambda node: node.locks),
     (names.LOCK_WAITS, lambda node: node.lock_waits),
+    (names.OPS_OPEN, lambda node: node.ops_open),
+    (names.OPS_STALLED, lambda node: node.ops_stalled),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
     (names.WATCHERS, lambda node: node.watchers),
     (names.WATCHERS_TOO_SLOW, lambda node: node.watchers_too_slow),
     (names.WATCHERS_COMPACTED, lambda node: node.watchers_compacted),
     (names.WATCH_HISTORY_BYTES, lambda node: node.watch_history_bytes),
+    (names.BACKUP_SENT_BYTES, lambda node: node.backup_sent_bytes),
     (names.LOG_LINES_LOST, lambda node: node.log_lines_lost),
 )
 

@@ -31,6 +31,8 @@ class Level(IntEnum):
 EVENTS: Mapping[str, tuple[Level, str]] = {
     # The process.
     "node_started": (Level.INFO, "All ports are open and the data directory is recovered."),
+    "host_started": (Level.INFO, "Each node of a host with several processes listens, or has failed to start."),
+    "process_ended": (Level.ERROR, "The process of a node has ended; its supervisor starts it again after a pause."),
     "node_draining": (Level.INFO, "The node stops: it hands leaderships over and refuses new requests."),
     "node_drained": (
         Level.INFO,
@@ -51,17 +53,35 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
     "certificate_expires": (Level.WARNING, "A certificate expires soon, or has expired; repeated daily."),
     "disk_low": (Level.WARNING, "Less free space than storage.disk_free_bytes_min: writes are refused."),
     "disk_recovered": (Level.INFO, "There is enough free space again."),
+    "memory_low": (Level.WARNING, "The node is near its memory limit: writes are refused."),
+    "memory_recovered": (Level.INFO, "There is enough free memory again."),
     "disk_slow": (Level.WARNING, "The disk is slow or hangs: the node hands its leaderships over."),
     "disk_fast": (Level.INFO, "The disk is fast again."),
+    "leader_preferred": (Level.INFO, "The planner chose another preferred leader for a shard."),
+    "planner_holds": (Level.WARNING, "The planner should heal and does not; the reason says what would help."),
     "state_full": (Level.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
     "state_has_room": (Level.INFO, "The shard accepts writes again."),
     "directory_lost": (Level.WARNING, "The node's copy of the directory is damaged or gone; it asks for a new one."),
+    "directory_set_aside": (
+        Level.WARNING,
+        "The data directory had forgotten votes or writes. Its files are kept aside, and it starts over as a new node.",
+    ),
+    "node_replacing": (Level.WARNING, "An empty node has a member's name and address: it gets that member's replicas."),
+    "op_filed": (Level.INFO, "An operator, the planner or the cluster has asked for a change."),
+    "op_ended": (Level.INFO, "An op is done, was cancelled or has failed."),
     "joined_cluster": (Level.INFO, "The node became a member of a cluster; from now on its data belongs to it."),
     "left_cluster": (
         Level.WARNING,
         "The node was removed from its cluster: it takes no more requests, and may be stopped.",
     ),
     # Replicas.
+    "log_damaged": (Level.WARNING, "A file of the log is damaged or missing. The node repairs it; check the disk."),
+    "log_repaired": (Level.INFO, "The damaged segments of the log are gone from the disk."),
+    "limbo_entered": (
+        Level.WARNING,
+        "A replica has lost entries to damage. Until it has them again it does not lead, and votes only for logs that have them.",
+    ),
+    "limbo_left": (Level.INFO, "A replica has the entries again that it had lost to damage."),
     "log_went_back": (
         Level.WARNING,
         "A replica of the shard lacks entries that it had acknowledged: its disk lost them, or is an old copy. It gets them again.",
@@ -74,17 +94,28 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
     "replicas_differ": (
         Level.ERROR,
         "Members of a shard have different states at the same index: the minority fetches the leader's; without a majority "
-        "(`certain` is false) each recounts its own.",
+        "(`certain` is false) each recounts its own. `parts` says what differs.",
     ),
+    "slots_differ": (Level.WARNING, "The first 64 `slots` in which their records differ, and the `count` of all."),
     "leader_changed": (Level.INFO, "A shard has a new leader, or none."),
+    "leader_elected": (Level.INFO, "This node has won a shard's election; `reason` says why there was one."),
+    "leader_handing_over": (Level.INFO, "This node asks another one `to` lead a shard, for this `reason`."),
+    "leader_stepped_down": (Level.WARNING, "This node has stopped leading a shard, and knows no successor."),
     "shard_time_resumed": (Level.INFO, "All voters of a shard were down: its time has advanced by their wall clocks."),
     "membership_changed": (Level.INFO, "A configuration of a group was committed."),
     "stranger_refused": (Level.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (Level.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
     "replies_lost": (Level.ERROR, "A bug: replies were lost, and their callers time out. Please report it."),
+    "damage_found": (Level.WARNING, "A `file` does not hold what was written. The node repairs it; check the disk."),
+    "scrub_finished": (
+        Level.DEBUG,
+        "The scrub has read all that the node stores: `bytes`, `seconds`, files `damaged`.",
+    ),
     # Checkpoints and snapshots.
     "checkpoint_taken": (Level.DEBUG, "A verified checkpoint is on disk; older log can be deleted."),
     "checkpoint_failed": (Level.WARNING, "A checkpoint failed; the log is kept."),
+    "backup_copy_taken": (Level.INFO, "A shard was copied for a backup, as of `index`."),
+    "backup_copy_failed": (Level.WARNING, "A copy for a backup was given up; the backup tries another replica."),
     "snapshot_sent": (Level.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
     "snapshot_not_sent": (Level.WARNING, "A snapshot did not arrive; the leader sends it again."),
     "snapshot_installed": (Level.INFO, "A replica's state was replaced by its leader's snapshot."),
@@ -226,10 +257,15 @@ NODE_LEADERLESS = _gauge("raftcache_node_shards_without_leader", "Shards on this
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."
 )
+NODE_IN_LIMBO = _gauge("raftcache_node_replicas_in_limbo", "Replicas here that lack entries which damage has taken.")
 NODE_FULL = _gauge(
     "raftcache_node_replicas_full", "Replicas whose state nears storage.map_bytes; their leaders refuse writes."
 )
 NODE_DISK_FREE = _gauge("raftcache_node_disk_free_bytes", "Free space on the disk of the data directory.")
+NODE_MEMORY_LIMIT = _gauge("raftcache_node_memory_limit_bytes", "The least of setting, cgroup and machine.")
+NODE_MEMORY_FREE = _gauge("raftcache_node_memory_free_bytes", "What is left of it. The page cache counts as free.")
+NODE_DISK_FULL = _gauge("raftcache_node_disk_full", "1 while the node refuses writes for lack of disk space.")
+NODE_MEMORY_FULL = _gauge("raftcache_node_memory_full", "1 while the node refuses writes for lack of memory.")
 LOG_LINES_LOST = _total("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")
 CERTIFICATE_EXPIRY = _gauge(
     "raftcache_certificate_expiry_timestamp_seconds",
@@ -292,8 +328,13 @@ RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused becau
 
 # Leases and locks.
 LEASES = _gauge("raftcache_leases_granted", "Leases in the shards that this node leads, claims to locks included.")
+REPLICAS_ASLEEP = _gauge("raftcache_replicas_asleep", "Replicas on this node that sleep because their shard is idle.")
 LOCKS = _gauge("raftcache_locks_held", "Locks that are held in the shards that this node leads.")
 LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
+
+# Ops.
+OPS_OPEN = _gauge("raftcache_ops_open", "Changes of the cluster that are queued or running, as this node knows them.")
+OPS_STALLED = _gauge("raftcache_ops_stalled", "Those of them that have made no progress for 10 minutes.")
 
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
@@ -302,6 +343,7 @@ WATCHERS_COMPACTED = _total("raftcache_watchers_compacted_total", "Watchers ende
 WATCH_HISTORY_BYTES = _gauge(
     "raftcache_watch_history_bytes", "Memory of the recent changes that are kept for watchers."
 )
+BACKUP_SENT_BYTES = _total("raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read here.")
 
 # The interpreter. Missed heartbeats of a Python server are nearly always this.
 # 5 ms is what the benchmark allows under load; a bucket ends there, so that it can be told from the metric.

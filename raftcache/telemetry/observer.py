@@ -1,5 +1,7 @@
 """What the engine's observer does with what it is told: metrics first, then the log."""
 
+from collections.abc import Callable, Mapping, Sequence
+
 from raftcache.telemetry.logging import Logging
 from raftcache.telemetry.metrics import NS_PER_SECOND, Metrics
 from raftcache.telemetry.names import EVENTS
@@ -8,9 +10,12 @@ from raftcache.telemetry.names import EVENTS
 class TelemetryObserver:
     """Implements the node's `Observer`. Cheap enough for the loop: one call per batch, or per rare event."""
 
-    __slots__ = ("_log", "_metrics", "_outcomes")
+    __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 
-    def __init__(self, metrics: Metrics, log: Logging) -> None:
+    def __init__(
+        self, metrics: Metrics, log: Logging, recorders: Sequence[Callable[[str, Mapping[str, object]], None]] = ()
+    ) -> None:
+        self._recorders = recorders
         self._metrics = metrics
         self._log = log
         # Events that are the outcome of something.
@@ -32,6 +37,8 @@ class TelemetryObserver:
         elif name == "snapshot_sent":
             self._metrics.snapshots_sent["ok" if fields.get("ok") else "failed"].inc()
         self._log.event(name, **fields)
+        for record in self._recorders:
+            record(name, fields)
 
     def synced(self, took_ns: int) -> None:
         """One fdatasync of the log took this long."""

@@ -30,6 +30,7 @@ class ShardSample:
     state_bytes: int = 0
     full: bool = False
     """Its state nears the most that it can take."""
+    in_limbo: bool = False
 
 
 @dataclass(slots=True)
@@ -66,19 +67,27 @@ class NodeSample:
     peers: Sequence[PeerSample] = field(default_factory=tuple)
     namespaces: Mapping[str, NamespaceSample] = field(default_factory=dict)
     disk_free_bytes: int = 0
+    memory_limit_bytes: int = 0
+    memory_free_bytes: int = 0
+    disk_full: bool = False
+    memory_full: bool = False
     eviction_stalls: int = 0
     wal_bytes: int = 0
     in_flight_requests: int = 0
     in_flight_bytes: int = 0
     leases: int = 0
+    replicas_asleep: int = 0
     locks: int = 0
     lock_waits: int = 0
+    ops_open: int = 0
+    ops_stalled: int = 0
     forwarded: int = 0
     overloaded: int = 0
     watchers: int = 0
     watchers_too_slow: int = 0
     watchers_compacted: int = 0
     watch_history_bytes: int = 0
+    backup_sent_bytes: int = 0
     log_lines_lost: int = 0
     certificate_expiries: Mapping[str, float] = field(default_factory=dict)
     """By port, seconds since 1970."""

@@ -114,6 +114,8 @@ def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
         ("tls.insecure", 1, "1 is not true or false"),
         ("listen.client", "7400", '"7400" is not host:port'),
         ("listen.client", "::1:7400", '"::1:7400" has an IPv6 address without brackets'),
+        ("listen.client", "http://h:7400", '"http://h:7400" is a URL'),
+        ("listen.client", "g:7400,h:7400", '"g:7400,h:7400" is a list'),
         ("listen.client", "h:99999", "\"h:99999\" has the bad port '99999'"),
         ("listen.client", 7400, "7400 is not text; write it in quotes"),
     ],

@@ -46,6 +46,7 @@ def test_every_setting_is_read_by_somebody() -> None:
     """A setting that does nothing would be a lie. Looked for by name, which is crude and has found some."""
     package = Path(__file__).parents[2] / "raftcache"
     code = "\n".join(path.read_text() for path in package.rglob("*.py") if path.parent.name != "config")
+    code += (package / "config/processes.py").read_text()
     document = tomllib.loads(default())
     assert [] == [key for table in document.values() for key in table if not re.search(rf"\.{key}\b", code)]
 

@@ -1,0 +1,106 @@
+"""An event as the cluster keeps it, and as operators ask for it.
+
+On disk and between nodes an event is one line of ASCII: time, id, JSON. Lines sort by time, and copies of an event are equal, so
+journals are merged without parsing them. Readers ignore JSON keys that they do not know.
+"""
+
+import json
+import re
+from array import array
+from dataclasses import dataclass
+
+from raftcache.telemetry.names import Level
+
+LIMIT_DEFAULT = 100
+LIMIT_MAX = 5_000
+"""About what a journal holds."""
+LINE_BYTES_MAX = 32 << 10
+
+# A bytes literal, which may be cut off. Inside another literal its quotes are escaped, and its end is uncertain.
+# So is the end of one in which another seems to begin: the first may be a name, as in '/mnt/b'.
+_BYTES = re.compile(r"""(?<!\w-)\bb(?:(['"])(?:\bb\\*['"].*|\\.|(?!\1)[^\\])*\1?|\\+['"].*)""", re.DOTALL)
+
+
+def without_keys(text: str) -> str:
+    """An error message without the keys and values that it quotes. Only the node's own log shows them."""
+    return _BYTES.sub("<hidden>", text)
+
+
+@dataclass(slots=True)
+class Event:
+    """One event, or several of one name that came within a second."""
+
+    id: str
+    time_ms: int
+    """By the wall clock of its node."""
+    level: Level
+    name: str
+    node: int
+    node_name: str
+    count: int
+    shards: list[int]
+    fields: dict[str, str]
+    """Of several events: those that all have in common."""
+
+    def encode(self) -> str:
+        """Its line."""
+        body = {
+            "level": self.level,
+            "name": self.name,
+            "node": [self.node, self.node_name],
+            "count": self.count,
+            "shards": self.shards,
+            "fields": self.fields,
+        }
+        return f"{self.time_ms:014d} {self.id} {json.dumps(body, separators=(',', ':'))}"
+
+    @staticmethod
+    def decode(line: str) -> "Event":
+        """The inverse of `encode`. Raises: `ValueError`."""
+        try:
+            if len(line) > LINE_BYTES_MAX or not line.isascii() or "\n" in line:
+                raise ValueError("an event is one short line of ASCII")
+            time_ms, id_, text = line.split(" ", 2)
+            body = json.loads(text)
+            node, node_name = body["node"]
+            return Event(
+                id=id_,
+                time_ms=_unsigned(int(time_ms), bits=47),
+                level=Level(body["level"]),
+                name=str(body["name"]),
+                node=_unsigned(node, bits=64),
+                node_name=str(node_name),
+                count=_unsigned(body["count"], bits=32),
+                shards=array("I", body["shards"]).tolist(),
+                fields={name: str(value) for name, value in body["fields"].items()},
+            )
+        except (KeyError, TypeError, AttributeError, OverflowError) as error:
+            raise ValueError(f"no event: {error!r}") from error
+
+
+def _unsigned(number: int, *, bits: int) -> int:
+    if number >> bits:
+        raise ValueError(f"{number} does not fit into {bits} bits")
+    return number
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class EventFilter:
+    """Asks for the newest `limit` events that meet all conditions."""
+
+    since_ms: int = 0
+    level: int = Level.INFO
+    names: tuple[str, ...] = ()
+    node: str = ""
+    """Name or id of the node that reported them, which may have left the cluster."""
+    shard: int | None = None
+    limit: int = LIMIT_DEFAULT
+
+    def matches(self, event: Event) -> bool:
+        return (
+            event.time_ms >= self.since_ms
+            and event.level >= self.level
+            and (not self.names or event.name in self.names)
+            and (not self.node or self.node in (event.node_name, str(event.node)))
+            and (self.shard is None or self.shard in event.shards)
+        )

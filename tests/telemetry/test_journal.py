@@ -1,0 +1,144 @@
+"""The journal of events and its file: bounds, storms, secrets, damage."""
+
+import itertools
+from pathlib import Path
+
+import pytest
+
+from raftcache.server import journal_file
+from raftcache.server.journal_file import EVENTS_FILE, JournalFile
+from raftcache.storage.disk import OsDisk
+from raftcache.telemetry.events import LIMIT_MAX, Event, EventFilter, without_keys
+from raftcache.telemetry.journal import BYTES_MAX, FOLDS_MAX, SINGLES_MAX, Journal
+from raftcache.telemetry.names import EVENTS, Level
+from raftcache.telemetry.onsets import TROUBLES
+
+ALL = EventFilter(limit=LIMIT_MAX)
+
+
+def new_journal(bytes_max: int = BYTES_MAX) -> Journal:
+    return Journal(7, "n7", itertools.count(1).__next__, run="a", bytes_max=bytes_max)
+
+
+def events(journal: Journal, wanted: EventFilter = ALL) -> list[Event]:
+    journal.end_round()
+    return [Event.decode(line) for line in journal.select(wanted)]
+
+
+def loaded(directory: Path) -> Journal:
+    journal = new_journal()
+    JournalFile(OsDisk(), str(directory), journal).load()
+    return journal
+
+
+def test_a_storm_is_folded_without_losing_count_shards_or_reasons() -> None:
+    """A thousand elections take a few lines, and each shard's is still found."""
+    journal = new_journal()
+    for shard in range(1000):
+        journal.record("leader_elected", {"shard": shard, "term": shard, "reason": f"n{shard % 2} fell silent"})
+    found = events(journal)
+    assert (SINGLES_MAX + 2, 1000) == (len(found), sum(event.count for event in found))
+    assert [{"reason": "n1 fell silent"}] == [event.fields for event in events(journal, EventFilter(shard=777))]
+
+
+def test_a_storm_of_different_reasons_is_bounded_too() -> None:
+    """Strangers choose why they are refused."""
+    journal = new_journal()
+    for number in range(200):
+        journal.record("client_refused", {"reason": number})
+    assert SINGLES_MAX + FOLDS_MAX + 1 == len(events(journal))
+
+
+def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Journal and file stay within their bounds, and keep the old report of damage."""
+    monkeypatch.setattr(journal_file, "FILE_BYTES_MAX", 4000)
+    journal = new_journal(2000)
+    file = JournalFile(OsDisk(), str(tmp_path), journal)
+    journal.record("damage_found", {})
+    for shard in range(100):
+        journal.record("leader_elected", {"shard": shard})
+        journal.end_round()
+        file.save()
+        assert 2000 >= sum(map(len, journal.lines()))
+        assert 4000 >= (tmp_path / EVENTS_FILE).stat().st_size
+    first, *_, last = events(loaded(tmp_path))
+    assert ("damage_found", [99]) == (first.name, last.shards)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "times"),
+    [
+        (ALL, [1, 2, 3]),
+        (EventFilter(limit=1), [3]),
+        (EventFilter(since_ms=2), [2, 3]),
+        (EventFilter(level=Level.WARNING), [2]),
+        (EventFilter(names=("node_started",), node="7"), [1]),
+        (EventFilter(shard=0, node="n7"), [3]),
+        (EventFilter(node="n8"), []),
+    ],
+)
+def test_filters_select(wanted: EventFilter, times: list[int]) -> None:
+    """Chatter and debugging are never there."""
+    journal = new_journal()
+    for name in ("node_started", "disk_low", "leader_changed", "checkpoint_taken"):
+        journal.record(name, {})
+    journal.record("leader_elected", {"shard": 0})
+    assert times == [event.time_ms for event in events(journal, wanted)]
+
+
+@pytest.mark.parametrize("key", [b"secret", b"it's secret", b"'\"secret\\", b"\xff\nsecret", b"secret" * 200])
+def test_keys_in_error_messages_are_hidden(key: bytes) -> None:
+    """However they are quoted, nested or cut off."""
+    journal, text = new_journal(), f"the record under {key!r}"
+    journal.record("state_lost", {"reason": f"{text} is damaged", "a": repr(OSError(text)), "b": text[:-1], "c": [key]})
+    (event,) = events(journal)
+    assert "the record under <hidden> is damaged" == event.fields["reason"]
+    assert "secret" not in event.encode()
+
+
+@pytest.mark.parametrize("name", ["'/mnt/b'", "b's disk", '"b"', "'node-b'"])
+def test_a_name_that_ends_in_b_uncovers_no_key(name: str) -> None:
+    """It looks like the start of a key, which the real key's first quote would end."""
+    for key in (b"secret", b"it's secret"):
+        assert "secret" not in without_keys(f"{name}: {key!r} is damaged")
+    assert "'node-b' is down" == without_keys("'node-b' is down")
+
+
+def test_what_is_no_event_is_refused() -> None:
+    """Kept, it would make every later list fail."""
+    line = Event("a", 1, Level.INFO, "x", 1, "n", 1, [5], {}).encode()
+    new_journal().merge([line])
+    for bad in ("", "1 a []", "1 a {}", f"-{line}", f"{line}\n", line.replace("[5]", "[-5]"), line.replace("20", "21")):
+        with pytest.raises(ValueError):
+            new_journal().merge([bad])
+
+
+def test_damage_costs_only_its_own_lines(tmp_path: Path) -> None:
+    """A changed digit and a torn end; what is appended later is read again."""
+    journal, path = new_journal(), tmp_path / EVENTS_FILE
+    file = JournalFile(OsDisk(), str(tmp_path), journal)
+    for shard in range(3):
+        journal.record("leader_elected", {"shard": shard})
+    file.save()
+    path.write_bytes(path.read_bytes().replace(b"[0]", b"[8]")[:-9])
+    journal.record("leader_elected", {"shard": 3})
+    file.save()
+    assert [[1], [3]] == [event.shards for event in events(loaded(tmp_path))]
+
+
+def test_a_full_disk_gets_its_events_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take none of its last room."""
+    journal = new_journal()
+    file = JournalFile(OsDisk(), str(tmp_path), journal)
+    journal.record("disk_low", {})
+    with monkeypatch.context() as full:
+        full.setattr(OsDisk, "free_bytes", lambda *_: 4096)
+        file.save()
+    assert [] == list(tmp_path.iterdir())
+    file.save()
+    assert journal.lines() == loaded(tmp_path).lines()
+
+
+def test_troubles_begin_and_end_with_events_that_exist() -> None:
+    """A misspelt one would leave a time unknown, or wrong."""
+    assert {"leader_lost"} == {name for each in TROUBLES for name in (*each.begins, *each.ends)} - set(EVENTS)
