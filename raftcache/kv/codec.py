@@ -16,10 +16,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 from struct import error as struct_error
+from typing import Final
 
 from raftcache.ids import Slot
 from raftcache.kv.fields import HEAD, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.kv.layout import MalformedBytes, newer
+from raftcache.kv.limits import INTEGER_MAX
 from raftcache.kv.operations import Command, Operation, Put, PutMany, SessionStamp, TtlKind
 from raftcache.kv.operations.operation import KINDS, TAGS, read_operation, write_operation
 from raftcache.kv.operations.put import NUMBERED
@@ -45,14 +47,14 @@ OPERATION_VERSION = 1
 COMMANDS_PER_BATCH_MAX = 1 << 20
 """A session's id is its log index and its position in the batch, of which this many fit (see `sessions.py`)."""
 
-_BATCH = Struct(">BQI")
+_BATCH: Final = Struct(">BQI")
 """Version, proposed_ms, count of commands."""
-_TIME_OF_DAY = Struct(">QQ")
+_TIME_OF_DAY: Final = Struct(">QQ")
 """In version 2: the earliest and the latest that it can be, by the wall clocks of the voters."""
-_PUT = TAGS[Put]
-_PUT_MANY = TAGS[PutMany]
+_PUT: Final = TAGS[Put]
+_PUT_MANY: Final = TAGS[PutMany]
 
-_NO_STAMP = (-1, 0, 0)
+_NO_STAMP: Final = (-1, 0, 0)
 """Unlike every stamp that can be decoded."""
 
 _head, _head_from = HEAD.pack, HEAD.unpack_from
@@ -106,7 +108,6 @@ def encode_batch(
     count = len(commands)
     try:
         parts = [b""]
-        append = parts.append
         for command in commands:
             if isinstance(command, PutRun):
                 if command.by_column:
@@ -132,12 +133,12 @@ def encode_batch(
                 key = operation.key
                 value = operation.value
                 if stamp is None:
-                    append(_head(_PUT, 0, command.slot, len(key), len(value)))
+                    parts.append(_head(_PUT, 0, command.slot, len(key), len(value)))
                 else:
-                    append(_head(_PUT, STAMPED, command.slot, len(key), len(value)))
-                    append(_stamp(stamp.session, stamp.sequence, stamp.first_unacked))
-                append(key)
-                append(value)
+                    parts.append(_head(_PUT, STAMPED, command.slot, len(key), len(value)))
+                    parts.append(_stamp(stamp.session, stamp.sequence, stamp.first_unacked))
+                parts.append(key)
+                parts.append(value)
             else:
                 write_operation(FieldWriter(parts, command.slot, stamp), operation)
         assert count <= COMMANDS_PER_BATCH_MAX, f"{count} commands, at most {COMMANDS_PER_BATCH_MAX}"
@@ -169,9 +170,10 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
         _, proposed_ms, count = _BATCH.unpack_from(data)
         if count > COMMANDS_PER_BATCH_MAX:
             raise MalformedBytes(f"the batch claims {count} commands, at most {COMMANDS_PER_BATCH_MAX}")
+        if proposed_ms > INTEGER_MAX:
+            raise MalformedBytes(f"its time, {proposed_ms} ms, leaves no room for a TTL")
         at = _commands_at(data)
         commands: list[Command | PutRun] = []
-        append = commands.append
         run: PutRun | None = None
         before: Command | None = None
         # The last command's. A run goes on with the next number.
@@ -183,7 +185,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 value_at = at + key_bytes
                 if not flags:
                     end = value_at + value_bytes
-                    append(Command(Put(data[at:value_at], data[value_at:end]), slot))
+                    commands.append(Command(Put(data[at:value_at], data[value_at:end]), slot))
                     last = _NO_STAMP
                     at = end
                     continue
@@ -196,7 +198,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if stamp[0] != last[0] or stamp[1] != last[1] + 1 or stamp[2] != last[2]:
                     run = None
                     before = Command(Put(key, value), slot, SessionStamp(*stamp))
-                    append(before)
+                    commands.append(before)
                 elif run is not None:
                     run.keys.append(key)
                     run.values.append(value)
@@ -215,9 +217,9 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if type(operation) is PutMany and reader.found & NUMBERED and stamp_of_first is not None:
                     if reader.slot != SHARD_WIDE:
                         raise MalformedBytes(f"the puts before {reader.at} claim slot {reader.slot}")
-                    append(run_of(operation, stamp_of_first, by_column=True))
+                    commands.append(run_of(operation, stamp_of_first, by_column=True))
                 else:
-                    append(Command(operation, reader.slot, stamp_of_first))
+                    commands.append(Command(operation, reader.slot, stamp_of_first))
                 at = reader.at
                 last = _NO_STAMP
     except (struct_error, IndexError) as error:

@@ -6,6 +6,7 @@ are hidden like any others, and removed later.
 """
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from typing import Final
 
 from raftcache.kv.layout import data_prefix, decode_record
@@ -26,6 +27,17 @@ class ExpiryOrder:
         self._blocks: list[list[bytes]] = [[]]
         self._borders: list[bytes] = []
         """Invariant: block `n` holds the marks in `[_borders[n - 1], _borders[n])`. Only a sole block may be empty."""
+
+    def count(self) -> int:
+        """Adds up all blocks."""
+        return sum(map(len, self._blocks))
+
+    def has(self, expiry_ms: int, key: bytes) -> bool:
+        """Whether the key is there, with this expiry."""
+        mark = expiry_ms.to_bytes(TIME_BYTES, "big") + key
+        block = self._blocks[bisect_right(self._borders, mark)]
+        at = bisect_left(block, mark)
+        return at < len(block) and block[at] == mark
 
     def add(self, expiry_ms: int, key: bytes) -> None:
         """Does nothing if it is there."""
@@ -53,6 +65,14 @@ class ExpiryOrder:
             if not block and self._borders:
                 del self._blocks[number]
                 del self._borders[max(0, number - 1)]
+
+    def since(self, expiry_ms: int) -> Iterator[tuple[int, bytes]]:
+        """Expiries and keys, from `expiry_ms` on."""
+        begin = expiry_ms.to_bytes(TIME_BYTES, "big")
+        for number in range(bisect_right(self._borders, begin), len(self._blocks)):
+            block = self._blocks[number]
+            for mark in block[bisect_left(block, begin) :]:
+                yield int.from_bytes(mark[:TIME_BYTES], "big"), mark[TIME_BYTES:]
 
     def first(self, through_ms: int, most: int) -> list[bytes]:
         """The first `most` keys that expire at `through_ms` or before."""
@@ -86,6 +106,14 @@ class ExpiryIndex:
         if order is None:
             order = self._orders[namespace] = ExpiryOrder()
         return order
+
+    def forget(self, namespace: int) -> None:
+        """The namespace is dropped and empty."""
+        self._orders.pop(namespace, None)
+
+    def count(self, namespace: int) -> int:
+        """Their number."""
+        return self._orders[namespace].count() if namespace in self._orders else 0
 
     def evictable(self, namespace: int, through_ms: int, most: int) -> list[bytes]:
         """`ExpiryOrder.first` of the keys without a lease."""

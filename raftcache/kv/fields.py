@@ -27,7 +27,7 @@ from raftcache.kv.slots import SHARD_WIDE
 
 HEAD = Struct(">BBhHI")
 STAMP = Struct(">QQQ")
-_EXTENSION = Struct(">IQQ")
+_EXTENSION: Final = Struct(">IQQ")
 _head, _head_from, HEAD_BYTES = HEAD.pack, HEAD.unpack_from, HEAD.size
 
 STAMPED: Final = 0x80

@@ -2,11 +2,11 @@
 
 Rules of this file:
 - `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
-  that prove absence, the usage of namespaces, the expiry index, the rankings, the members of leases, and the list of changes for subscribers (`changes.py`);
+  that prove absence, the usage of namespaces, the expiry index, the rankings, the orders by slot, the members of leases, and the list of changes for subscribers (`changes.py`);
 - an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
 - no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
 
-Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction.
+Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it jump.
 """
 
 from collections.abc import Sequence
@@ -44,6 +44,7 @@ from raftcache.kv.meta import Usage
 from raftcache.kv.namespaces import Eviction, Namespaces
 from raftcache.kv.ranking import Ranking
 from raftcache.kv.results import Failure, KeyEntry, PutManyResult
+from raftcache.kv.slot_order import IDLE_TICKS_MAX, SlotOrder
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import PAGE_SLOTS, StateHash
 
@@ -67,6 +68,8 @@ class KeyTable:
         self.fingerprints = Fingerprints(records)
         self.revision = revision
         """Of the last write."""
+        self.compacted = Revision(0)
+        """The revision to which a restore has jumped since the state was loaded. No list of changes leads across it."""
         self.usage = usage
         """By namespace."""
         self.namespaces = Namespaces(usage)
@@ -79,6 +82,8 @@ class KeyTable:
         """By namespace, of those that evict by use. The node adds and removes them."""
         self.hits: dict[int, list[bytes]] = {}
         """Their keys that were read outside the log. The node takes them, and tells the other replicas."""
+        self.slot_orders: dict[int, SlotOrder] = {}
+        """By namespace, of those that are being scanned by slot."""
         self.clock_ms = 0
         """Shard time, as of the last entry."""
         self.time_of_day_ms = 0
@@ -95,6 +100,9 @@ class KeyTable:
         """Whether there are records in slots that the shard does not own, which scans must skip."""
         self.changes: Changes | None = None
         """Those of the entry that is being applied; None while nobody wants them."""
+        self.audited_to = b""
+        self.audited_sum = 0
+        """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
 
     def own(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
         """From here on the shard owns the slots `[lo, hi)` of each range."""
@@ -103,6 +111,17 @@ class KeyTable:
             owned[lo:hi] = b"\1" * (hi - lo)
         self.owned = bytes(owned)
         self.has_foreign = any(not owned[slot] for slot in self.hashes.counts())
+
+    def forget_unused(self) -> None:
+        """Once a tick: frees the memory of finished scans and of purged namespaces. Changes no state."""
+        for namespace, order in list(self.slot_orders.items()):
+            order.idle_ticks += 1
+            if order.idle_ticks > IDLE_TICKS_MAX:
+                del self.slot_orders[namespace]
+        for namespace, used in list(self.usage.items()):
+            if not used.keys and self.namespaces.is_dropped(namespace):
+                del self.usage[namespace]
+                self.expiries.forget(namespace)
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
@@ -298,12 +317,12 @@ class KeyTable:
         """Begins a revision, for `note` and `discard`."""
         self.revision = Revision(self.revision + 1)
 
-    def note(self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER) -> None:
-        """Write a record of the shard's own, at the present revision. Raises: as `get`."""
+    def note(self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1) -> None:
+        """Write a record of the shard's own, or of a backup, at the present revision. Raises: as `get`."""
         record_key = data_prefix(namespace) + key
         flags, after_head = encode_lifetime(lifetime)
         record = seal(
-            record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, 1) + after_head + value
+            record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
         )
         self._replace(ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified(record_key), record)
 
@@ -382,11 +401,15 @@ class KeyTable:
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
+        if self.audited_to and record_key < self.audited_to:
+            self.audited_sum += total - page.sums[at]
         page.sums[at] = total
         self.records.set(record_key, new)
         if added:
             page.counts[at] += added
             used.keys += added
+            if namespace in self.slot_orders:
+                self.slot_orders[namespace].note(key, exists=added > 0)
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
         if new_expiry_ms and new_lease:

@@ -26,6 +26,8 @@ with each entry; `revision` rises by 1 with each command that changed a key; `cl
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from xxhash import xxh3_64_digest, xxh32_intdigest
+
 from raftcache.errors import (
     Corruption,
     Fenced,
@@ -64,8 +66,10 @@ from raftcache.kv.meta import STATE_KEY, Inventory, Ownership, SessionLimits, St
 from raftcache.kv.namespaces import Namespaces
 from raftcache.kv.operations import (
     SYSTEM_NAMESPACE,
+    Census,
     CloseSession,
     Command,
+    Commit,
     DeleteMany,
     Failure,
     Get,
@@ -79,6 +83,7 @@ from raftcache.kv.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Restore,
     Result,
     Scan,
     SessionResult,
@@ -88,6 +93,7 @@ from raftcache.kv.operations import (
     WriteResult,
 )
 from raftcache.kv.records import Records
+from raftcache.kv.restored import session_offset
 from raftcache.kv.scan import scan
 from raftcache.kv.sessions import Session, Sessions
 from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT, slot_of
@@ -257,6 +263,18 @@ class Machine:
         """Open sessions."""
         return len(self._sessions)
 
+    def table_hashes(self) -> bytes:
+        """What the state hash does not cover, 8 bytes each: sessions (a sample), namespaces, and slots and members.
+
+        Replicas of different releases compare these, so a change needs a feature level.
+        """
+        tables = (
+            self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
+            self.namespaces.allotment.encode() + Inventory(self.time_of_day_ms, self._keys.usage).encode(),
+            self.epoch.to_bytes(8, "big") + self._keys.owned + self.configuration,
+        )
+        return b"".join([xxh3_64_digest(table) for table in tables])
+
     def sessions_to_close(self, *, opening: int) -> list[int]:
         """For a leader: see `Sessions.to_close`."""
         return self._sessions.to_close(opening=opening)
@@ -306,28 +324,27 @@ class Machine:
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
     ) -> None:
         """Applies what stands in an entry from `position` on."""
-        append, admit = results.append, self._sessions.admit
         for command in commands:
             if isinstance(command, PutRun):
                 together = self._apply_run(command, index, position)
                 if together is not None:
-                    append(together)
+                    results.append(together)
                 else:
                     self._apply_commands(command.commands(), index, position, results)
                 position += len(command.keys)
                 continue
             stamp = command.stamp
             if stamp is None:
-                append(self._execute(command, index, position))
+                results.append(self._execute(command, index, position))
             else:
-                admitted = admit(stamp, index, position)
+                admitted = self._sessions.admit(stamp, index, position)
                 if isinstance(admitted, Session):
                     result = self._execute(command, index, position)
-                    if not (type(result) is Failure and result.reason in (WrongShard.reason, Unavailable.reason)):
+                    if _is_final(command.operation, result):
                         self._sessions.keep(admitted, stamp.sequence, result)
-                    append(result)
+                    results.append(result)
                 else:
-                    append(admitted)
+                    results.append(admitted)
             position += 1
 
     def _apply_run(self, run: PutRun, index: Index, position: int) -> PutManyResult | None:
@@ -521,7 +538,7 @@ class Machine:
             result = operation.evaluate(Evaluation(self._keys, namespace))
             result.revision = self._keys.revision
             return result
-        if isinstance(operation, PickKey):
+        if isinstance(operation, (PickKey, Census)):
             return self.namespaces.absence(operation.namespace) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
@@ -580,10 +597,11 @@ class Machine:
             slot = operation.check(CEILINGS, internal=True)
             if slot != SHARD_WIDE:
                 if slot != command.slot:
-                    return _misrouted(operation.accesses()[0].lo, command.slot)
+                    accesses = operation.accesses()
+                    return _misrouted(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
                 if not keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if isinstance(operation, (KeyOperation, Transaction)):
+            if isinstance(operation, (KeyOperation, Transaction, Commit)):
                 return self._evaluate(operation)
             if isinstance(operation, LeaseOperation):
                 return operation.carry_out(keys)
@@ -594,12 +612,14 @@ class Machine:
                 return keys.put_what_fits(operation.keys, operation.values, operation.ttl_ms, operation.namespace)
             case DeleteMany():
                 return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
+            case Restore():
+                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
             case KeyUpkeep():
                 if operation.term == self._term:
                     operation.carry_out(keys)
                 return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
-                return SessionResult(keys.revision, self._sessions.open(index, position))
+                return SessionResult(keys.revision, self._sessions.open(index, position, session_offset(keys.revision)))
             case CloseSession():
                 closed = self._sessions.close(operation.session)
                 return WriteResult(keys.revision, deleted=closed)
@@ -610,7 +630,7 @@ class Machine:
             case _:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
-    def _evaluate(self, operation: KeyOperation | Transaction) -> Result:
+    def _evaluate(self, operation: KeyOperation | Transaction | Commit) -> Result:
         """Raises: `InvalidRequest`, before anything is written."""
         if absence := self.namespaces.absence(operation.namespace):
             return absence
@@ -650,6 +670,16 @@ class Machine:
         except InvalidRequest as refusal:
             return Failure(refusal.reason, refusal.message)
         raise AssertionError(f"{type(operation).__name__} was refused, and the check finds nothing")
+
+
+def _is_final(operation: Operation, result: Result) -> bool:
+    """Whether a session keeps the result. Otherwise the sequence number stays free for another attempt."""
+    if type(result) is Failure:
+        return result.reason not in (WrongShard.reason, Unavailable.reason)
+    return not (isinstance(operation, Commit) and type(result) is WriteResult and not result.succeeded)
+
+
+_KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
 
 
 def _misrouted(key: bytes, claimed: Slot) -> Failure:

@@ -217,12 +217,15 @@ class Inventory:
     usage: dict[int, Usage]
     """By namespace."""
 
-    def store(self, records: Records) -> None:
+    def encode(self) -> bytes:
         parts = [_INVENTORY.pack(META_VERSION, self.time_of_day_ms)]
         for namespace, used in sorted(self.usage.items()):
             if used.keys:
                 parts.append(_USAGE.pack(namespace, used.keys, used.record_bytes, used.expiring))
-        records.put(INVENTORY_KEY, seal(INVENTORY_KEY, b"".join(parts)))
+        return b"".join(parts)
+
+    def store(self, records: Records) -> None:
+        records.put(INVENTORY_KEY, seal(INVENTORY_KEY, self.encode()))
 
     @staticmethod
     def load(records: Records) -> "Inventory | None":

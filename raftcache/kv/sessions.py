@@ -58,6 +58,10 @@ IDLE_ROUNDS = 4
 HEAVIEST = 64
 """Sessions closed at once for the bytes of their replies. By default each keeps at most 1/32 of the shard's limit."""
 
+SAMPLE_SESSIONS = 128
+SAMPLE_BYTES = 32 << 10
+"""Of a `sample`; either takes a quarter of a millisecond."""
+
 RETRIED_FAILURE = "the first attempt of this command was refused for this reason; nothing was changed"
 
 
@@ -154,6 +158,18 @@ class Sessions:
         """Sum modulo 2^128 of the hashes of the session records, as of the last flush."""
         return self._hash & HASH_MASK
 
+    def sample(self, draw: int) -> bytes:
+        """Some sessions with their replies, chosen by a large number: equal on equal replicas. All would take too long."""
+        sessions = list(self._sessions.values())
+        sample = self._reply_bytes.to_bytes(8, "big")
+        for place in range(min(len(sessions), SAMPLE_SESSIONS)):
+            session = sessions[(draw + place) % len(sessions)]
+            session.unfold_runs()
+            sample += session_key(session.id) + _encode(session)
+            if len(sample) >= SAMPLE_BYTES:
+                break
+        return sample
+
     # --- For a leader, before it proposes ---
 
     def to_close(self, *, opening: int) -> list[int]:
@@ -185,13 +201,16 @@ class Sessions:
 
     # --- For the machine, while it applies ---
 
-    def open(self, index: Index, position: int) -> int:
-        """A new session for the command at this log position; the least recently used one goes if there are too many."""
+    def open(self, index: Index, position: int, offset: int = 0) -> int:
+        """A new session for the command at this log position; the least recently used one goes if there are too many.
+
+        `offset` never falls: see `restored.session_offset`.
+        """
         assert 0 <= position < 1 << POSITION_BITS, f"position {position} in a batch"
-        assert 0 < index < 1 << (63 - POSITION_BITS), f"log index {index} leaves no room for a position"
+        assert 0 < index + offset < 1 << (63 - POSITION_BITS), f"log index {index} leaves no room for a position"
         if len(self._sessions) >= self._limits.sessions_max:
             self._remove(next(iter(self._sessions)))
-        session = Session(index << POSITION_BITS | position, used_index=index, used_position=position)
+        session = Session((index + offset) << POSITION_BITS | position, used_index=index, used_position=position)
         self._sessions[session.id] = session
         self._latest = session
         self._touched[session.id] = None

@@ -90,6 +90,10 @@ class StateHash:
             if count
         }
 
+    def sums(self) -> dict[int, list[int]]:
+        """A copy of `Page.sums`, by the number of the page."""
+        return {number: page.sums.copy() for number, page in self._pages.items()}
+
     def of(self, slot: Slot) -> tuple[int, int]:
         """Count and hash of one slot."""
         page, at = self._pages.get(slot // PAGE_SLOTS), slot % PAGE_SLOTS

@@ -1,6 +1,6 @@
 """The logical record stream: a shard's records as bytes that any release, engine and page size can read.
 
-For snapshots between nodes whose files differ, and for backups.
+For snapshots between nodes whose files differ.
 
     header      magic 8 bytes | format version u16 | reserved u16
     chunk       payload bytes u32 | CRC-32 of the payload u32 | payload

@@ -7,10 +7,12 @@ from raftcache.kv.operations import (
     Append,
     CloseSession,
     Command,
+    Commit,
     CompareAndSwap,
     Comparison,
     Condition,
     ConditionKind,
+    CountKeys,
     Delete,
     DeleteMany,
     Expire,
@@ -20,12 +22,14 @@ from raftcache.kv.operations import (
     Increment,
     IncrementResult,
     KeyEntry,
+    ListKeys,
     OpenSession,
     Operation,
     PickKey,
     Put,
     PutMany,
     PutManyResult,
+    Removal,
     Renew,
     Result,
     Scan,
@@ -40,6 +44,7 @@ from raftcache.kv.operations import (
     TtlKind,
     WriteResult,
 )
+from raftcache.kv.operations.restore import Restore, SavedKey
 
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
@@ -67,12 +72,23 @@ APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.in
 TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 UPKEEP = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
-PICKS = st.builds(PickKey, U64, NAMESPACES)
+PICKS = (
+    st.builds(PickKey, U64, NAMESPACES)
+    | st.builds(CountKeys, NAMESPACES)
+    | st.builds(ListKeys, U64, U64, U64, NAMESPACES)
+)
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
 BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)
 TRANSACTIONS = st.builds(Transaction, OWN_CONDITIONS, BRANCHES, BRANCHES, NAMESPACES)
 RANGES = st.lists(st.tuples(st.integers(0, 65535), st.integers(0, 65535)), max_size=4).map(tuple)
 SYSTEM = st.builds(OpenSession) | st.builds(CloseSession, U64) | st.builds(SetOwnership, RANGES, U64)
+SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
+SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
+SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
+CHANGES = st.lists(PUTS | DELETES | TOUCHES, max_size=3)
+TRANSACTIONS |= st.one_of(
+    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, VALUES, NAMESPACES) for kind in (Commit, Removal)
+)
 
 WRITES = (
     PUTS | MANY_PUTS | DELETES | MANY_DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES | TRANSACTIONS | SYSTEM | UPKEEP

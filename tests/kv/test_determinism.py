@@ -25,6 +25,7 @@ PURE_MODULES = {
     "collections",
     "dataclasses",
     "enum",
+    "heapq",
     "functools",
     "hashlib",
     "itertools",

@@ -10,6 +10,7 @@ from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
 from raftcache.kv.operations import (
     Access,
+    Census,
     Get,
     GetResult,
     KeyOperation,
@@ -67,7 +68,7 @@ def test_every_operation_is_listed() -> None:
     exported = [getattr(operations, name) for name in operations.__all__]
     kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
     assert (
-        kinds - {Operation, KeyOperation, operations.KeyUpkeep, operations.LeaseOperation}
+        kinds - {Operation, KeyOperation, operations.KeyUpkeep, Census, operations.LeaseOperation}
         == set(KINDS.values())
         == set(TAGS)
     )

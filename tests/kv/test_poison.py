@@ -14,7 +14,7 @@ from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.kv.codec import encode_batch
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.machine import Machine
-from raftcache.kv.operations import Command, Put
+from raftcache.kv.operations import Command, Commit, Failure, Put
 from raftcache.kv.slots import slot_of
 from tests.kv.shard import Shard
 from tests.kv.strategies import COMMANDS
@@ -66,6 +66,20 @@ def test_damaged_and_senseless_batches_stop_or_apply_alike(commands: list[Comman
     data = encode_batch(commands, proposed_ms=draw.draw(st.integers(0, 2**64 - 1)))
     for entry in (data, damaged(data, draw)):
         assert outcome(entry) == outcome(entry)
+
+
+def test_misrouted_command_without_keys_is_refused() -> None:
+    """There is no key that the error could name."""
+    command = Command(Commit(slot_of(b"a"), [], [], b""), slot_of(b"b"))
+    (result,) = prepared().apply(encode_batch([command], proposed_ms=0))
+    assert isinstance(result, Failure)
+    assert "another slot" in result.message
+
+
+def test_a_batch_from_the_end_of_time_stops_the_replica() -> None:
+    """No record could hold its expiry."""
+    command = Command(Put(b"a", b"2", ttl_ms=1), slot_of(b"a"))
+    assert Corruption is outcome(encode_batch([command], proposed_ms=2**64 - 1))
 
 
 def test_a_batch_that_is_none_stops_the_replica() -> None:

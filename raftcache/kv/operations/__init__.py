@@ -8,6 +8,8 @@ conditions.py     comparisons, which writes and transactions may depend on
 from raftcache.kv.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.kv.lifetime import TtlKind
 from raftcache.kv.operations.append import Append
+from raftcache.kv.operations.census import Census, CountKeys, ListKeys
+from raftcache.kv.operations.commit import Commit, Removal
 from raftcache.kv.operations.compare_and_swap import CompareAndSwap
 from raftcache.kv.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.kv.operations.delete import Delete
@@ -27,6 +29,7 @@ from raftcache.kv.operations.namespaces import Purge, SetNamespaces
 from raftcache.kv.operations.operation import Access, Command, KeyOperation, Operation, list_operations
 from raftcache.kv.operations.put import Put, PutMany
 from raftcache.kv.operations.ranges import DeleteMany, PickKey
+from raftcache.kv.operations.restore import Restore
 from raftcache.kv.operations.scan import Scan
 from raftcache.kv.operations.system import CloseSession, OpenSession, SetOwnership
 from raftcache.kv.operations.touch import TimeToLive, Touch
@@ -53,12 +56,15 @@ __all__ = [
     "SYSTEM_NAMESPACE",
     "Access",
     "Append",
+    "Census",
     "CloseSession",
     "Command",
+    "Commit",
     "CompareAndSwap",
     "Comparison",
     "Condition",
     "ConditionKind",
+    "CountKeys",
     "Delete",
     "DeleteMany",
     "Evict",
@@ -75,6 +81,7 @@ __all__ = [
     "KeyOperation",
     "KeyUpkeep",
     "LeaseOperation",
+    "ListKeys",
     "Lock",
     "ObserveLock",
     "OpenSession",
@@ -84,7 +91,9 @@ __all__ = [
     "Put",
     "PutMany",
     "PutManyResult",
+    "Removal",
     "Renew",
+    "Restore",
     "Result",
     "RevokeLease",
     "Scan",
@@ -133,5 +142,10 @@ list_operations(
         40: Evict,
         45: DeleteMany,
         46: PickKey,
+        59: Restore,
+        65: Commit,
+        66: CountKeys,
+        67: ListKeys,
+        68: Removal,
     }
 )
