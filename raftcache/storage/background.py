@@ -46,6 +46,10 @@ class Job:
         if self._cancelled.wait(seconds):
             raise Cancelled
 
+    def wait(self) -> None:
+        """Until the work has ended; for another job that goes on from there."""
+        self._ended.wait()
+
     # --- The loop's side ---
 
     def cancel(self) -> bool:

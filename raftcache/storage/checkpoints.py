@@ -16,10 +16,12 @@ The table of known checkpoints belongs to the loop; drafts belong to whoever wri
 
 import errno
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull
 from raftcache.raft.messages import SnapshotMeta
+from raftcache.storage.checkpoint_check import CheckpointCheck
 from raftcache.storage.checkpoint_file import (
     HEADER_BYTES_MAX,
     HEADER_FILE,
@@ -31,10 +33,11 @@ from raftcache.storage.checkpoint_file import (
     directory_name,
     parse_directory_name,
 )
-from raftcache.storage.disk import Disk, DiskFile, own_directory, read_file, remove_tree
+from raftcache.storage.disk import Disk, DiskFile, make_directory, own_directory, read_file, remove_tree
+from raftcache.storage.kept_files import SHORTAGES
 
-CHUNK_BYTES = 128 << 10
-"""A chunk on its way to another replica: 64 to 256 KiB keep a stream busy without holding up the loop."""
+CHUNK_BYTES = 512 << 10
+"""A chunk on its way to another replica: each costs a hop to a thread, and holds up the loop for about half a millisecond."""
 
 READ_BYTES = 1 << 20
 """Files are copied and digested in pieces of this size: one block of the digest."""
@@ -44,6 +47,9 @@ SYNC_EVERY_BYTES = 8 << 20
 
 _DRAFT = "draft-"
 _OLD = "old-"
+
+OnDamage = Callable[[str, str], None]
+"""Gets the path of something that is not used any more, and what is wrong with it."""
 
 
 class SyncFailed(RaftCacheError):
@@ -81,6 +87,10 @@ class Draft:
         """Of what was appended."""
         self.unsynced = 0
         """Bytes appended since the last sync; reset by whoever syncs."""
+        self.proven = False
+        """`read_back` went to its end; set by its reader."""
+        self._synced_bytes = 0
+        self._discarded = False
         self._sync_inline = sync_inline
         disk.mkdir(self.directory)
         self.file: DiskFile = disk.open(self.state_path, create=True)
@@ -99,7 +109,33 @@ class Draft:
 
     def sync(self) -> None:
         """What was appended so far is durable after this. Raises: `SyncFailed`."""
+        size = self.digest.size
         self._sync(self.file)
+        self._synced_bytes = size
+
+    def read_back(self, header: CheckpointHeader, wait: Callable[[], None]) -> Iterator[bytes]:
+        """The state file as the disk holds it. May run beside the writer: it calls `wait` until the next block is synced.
+
+        Raises: `OSError`; `Corruption` at the end where the digest differs, or once the draft is discarded.
+        """
+        found, uncached = BlockDigest(), 0
+        with closing(self._disk.open(self.state_path)) as file:
+            for lo in range(0, header.state_bytes, READ_BYTES):
+                hi = min(lo + READ_BYTES, header.state_bytes)
+                while self._synced_bytes < hi:
+                    if self._discarded:
+                        raise Corruption(f"{self.state_path} was given up")
+                    wait()
+                if uncached < hi:
+                    uncached = self._synced_bytes
+                    file.drop_cache(uncached)
+                block = file.pread(hi - lo, lo)
+                found.update(block)
+                yield block
+        if found.digest() != header.digest:
+            raise Corruption(
+                f"{self.state_path}: read back with digest {found.digest().hex()}, not {header.digest.hex()}"
+            )
 
     def adopt(self) -> None:
         """The state file was written by somebody else: take its digest. Raises: `OSError`."""
@@ -137,6 +173,7 @@ class Draft:
 
     def discard(self) -> None:
         """Remove it. Never raises: what cannot be removed is swept at the next start."""
+        self._discarded = True
         self.file.close()
         try:
             remove_tree(self._disk, self.directory)
@@ -159,7 +196,8 @@ class Draft:
 class Checkpoints:
     """The table of one replica's checkpoints. Call `sweep` once before anything else."""
 
-    def __init__(self, disk: Disk, directory: str) -> None:
+    def __init__(self, disk: Disk, directory: str, on_damage: OnDamage = lambda path, found: None) -> None:
+        self.on_damage = on_damage
         self._disk = disk
         self.directory = directory
         self._known: list[Known] = []
@@ -183,6 +221,7 @@ class Checkpoints:
                 self._known.append(Known(self._read_header(name)))
             except (Corruption, FileNotFoundError) as error:
                 self.refused[name] = str(error)
+                self.on_damage(f"{self.directory}/{name}", str(error))
         self._known.sort(key=lambda known: (known.header.meta.index, known.header.meta.term), reverse=True)
 
     def _read_header(self, name: str) -> CheckpointHeader:
@@ -214,6 +253,7 @@ class Checkpoints:
     def draft(self, *, sync_inline: bool = True) -> Draft:
         """Begin to write one. Raises: `OSError`."""
         self._drafts += 1
+        make_directory(self._disk, self.directory)
         return Draft(self._disk, self.directory, self._drafts, sync_inline=sync_inline)
 
     def add(self, header: CheckpointHeader) -> None:
@@ -227,6 +267,11 @@ class Checkpoints:
         """It turned out to be damaged: never hand it out again. Its files stay until the next prune, as evidence."""
         self._known = [known for known in self._known if known.header is not header]
         self.refused[directory_name(header.meta)] = found
+        self.on_damage(f"{self.directory}/{directory_name(header.meta)}", found)
+
+    def check(self, header: CheckpointHeader) -> CheckpointCheck:
+        """For the scrub."""
+        return CheckpointCheck(self._disk, f"{self.directory}/{directory_name(header.meta)}", header)
 
     def superseded(self) -> list[str]:
         """Rename away what the newest one supersedes, but for those being read, and everything found damaged.
@@ -265,15 +310,23 @@ class Checkpoints:
         known = self._find(header.meta)
         assert known is not None, f"checkpoint {directory_name(header.meta)} is not in the table"
         path = self.state_path(header)
-        file = _open_sized(self._disk, path, header.state_bytes)
+        try:
+            file = _open_sized(self._disk, path, header.state_bytes)
+        except Corruption as damage:
+            if getattr(damage.__cause__, "errno", 0) not in SHORTAGES:
+                self.refuse(header, damage.message)
+            raise
 
         def release() -> None:
             file.close()
             known.readers -= 1
+            if outgoing.damage and self.find(header.meta) is header:
+                self.refuse(header, outgoing.damage)
             on_closed()
 
         known.readers += 1
-        return Outgoing(file, path, header, release)
+        outgoing = Outgoing(file, path, header, release)
+        return outgoing
 
 
 class Outgoing:
@@ -284,6 +337,10 @@ class Outgoing:
         self._path = path
         self._release: Callable[[], None] | None = release
         self._position = 0
+        self._found = BlockDigest()
+        self._state_bytes = header.state_bytes
+        self.damage = ""
+        """What sending has found. The receiver would refuse this checkpoint again and again."""
         encoded = header.encode()
         self._head = STREAM_LENGTH.pack(len(encoded)) + encoded
         self.meta = header.meta
@@ -301,8 +358,12 @@ class Outgoing:
         try:
             data = self._file.pread(CHUNK_BYTES, self._position)
         except OSError as error:
+            self.damage = f"{self._path} cannot be read: {error.strerror}"
             raise storage_error(error, action=f"{self._path} at {self._position}") from error
         self._position += len(data)
+        self._found.update(data)
+        if (not data or self._position >= self._state_bytes) and self._found.digest() != self.digest:
+            self.damage = f"{self._path} fails its digest"
         return data
 
     def close(self) -> None:

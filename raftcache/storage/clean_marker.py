@@ -2,7 +2,7 @@
 
 It holds the position of the state (applied index and term, state hash) and the engine's proof (size and digest of its
 file), as one line of JSON and a CRC32C. It is written after the live state is synced and closed, and consumed durably
-before it is opened again: a marker vouches once. Without one, or with one that does not hold, the state is rebuilt.
+before it changes again: a marker vouches once. Without one, or with one that does not hold, the state is rebuilt.
 """
 
 import json
@@ -37,23 +37,26 @@ def write_marker(disk: Disk, directory: str, facts: dict[str, str]) -> None:
     write_file_atomically(disk, f"{directory}/{MARKER_FILE}", body + b"\n" + checksum)
 
 
-def consume_marker(disk: Disk, directory: str) -> dict[str, str] | None:
-    """Take the marker away, durably, and return what it says; None where there is none, or none that can be read.
+def consume_marker(disk: Disk, directory: str) -> None:
+    """Take the marker away, durably.
 
-    Raises: `OSError`; the state must not be opened then, because the marker might vouch a second time.
+    Raises: `OSError`; the state must not be used then, because the marker might vouch a second time.
     """
     path = f"{directory}/{MARKER_FILE}"
     for left_over in (f"{path}.tmp",):
         if disk.exists(left_over):
             disk.unlink(left_over)
-    if not disk.exists(path):
-        return None
+    if disk.exists(path):
+        disk.unlink(path)
+        disk.fsync_directory(directory)
+
+
+def read_marker(disk: Disk, directory: str) -> dict[str, str] | None:
+    """What the marker says; None if it is damaged. Raises: `OSError`."""
     try:
-        body, _, checksum = read_file(disk, path).partition(b"\n")
+        body, _, checksum = read_file(disk, f"{directory}/{MARKER_FILE}").partition(b"\n")
     except RaftCacheError:
-        body, checksum = b"", b""
-    disk.unlink(path)
-    disk.fsync_directory(directory)
+        return None
     if checksum != f"{crc32c.crc32c(body):08x}\n".encode():
         return None
     facts: dict[str, str] = json.loads(body)

@@ -54,5 +54,5 @@ def load_marks(disk: Disk, directory: str, cluster: ClusterId) -> Marks:
         return {
             ReplicaId(int(replica)): (Index(index), Term(term)) for replica, (index, term) in facts["replicas"].items()
         }
-    except (OSError, Corruption, ValueError):
+    except (OSError, Corruption, ValueError, KeyError):
         return {}

@@ -6,12 +6,17 @@
     addresses.json      last known addresses of other nodes, which are hints, and the life in which each was met
     log/                write-ahead log, hard state, tombstones of removed replicas (`wal.py`)
     replicas/<id>/      live state and checkpoints of one replica (`state.py`)
+    events.log          what has happened, for operators; nothing depends on it (`server/journal_file.py`)
+    *.mirror            second copies of identity and lives (`mirrored.py`)
+    nodes/<n>/          the data directories of the host's other nodes (`config/processes.py`)
+    set-aside/          all of the above, of an earlier node that had forgotten promises (`set_aside.py`)
 
 Rules of this file:
 - the node id is drawn when the directory gets its identity. An empty directory is therefore always a *new* node, even
   in the place of an old one: a node that lost its disk must not vote under the old name (it forgot its promises);
 - the incarnation grows by one at each start and is durable before anything else happens: peers can tell an old
   connection from a new one;
+- a directory that has forgotten promises *starts over*: its files are set aside, and it is empty again;
 - a directory with files in it and no identity is somebody else's, and is refused untouched.
 
 Caveat: whoever copies a whole directory and starts both has two nodes with one identity. The lock is per file, so it
@@ -22,10 +27,10 @@ import errno
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from operator import itemgetter
 from typing import NoReturn
 
-from crc32c import crc32c
-
+from raftcache.config.processes import NODES
 from raftcache.errors import (
     ConfigError,
     Corruption,
@@ -34,8 +39,9 @@ from raftcache.errors import (
     StorageFull,
     UnsupportedVersion,
 )
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.feature_level import BASE, NEWEST, REPAIR
 from raftcache.ids import ClusterId, NodeId, ReplicaId
+from raftcache.storage import set_aside
 from raftcache.storage.disk import (
     Disk,
     DiskFile,
@@ -48,7 +54,9 @@ from raftcache.storage.disk import (
     write_file_atomically,
 )
 from raftcache.storage.hard_state import hard_state_paths
-from raftcache.storage.lives import Lives, Met, draw_life
+from raftcache.storage.kept_files import KeptFiles
+from raftcache.storage.lives import LIVES, Lives, Met, draw_life, read_lives
+from raftcache.storage.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
 from raftcache.storage.wal import Wal, WalConfig
 
 NO_CLUSTER = ClusterId(0)
@@ -61,8 +69,10 @@ REPLICAS = "replicas"
 
 PID_BYTES_MAX = 32
 
-_HARMLESS = frozenset({LOCK, IDENTITY + ".tmp", "lost+found"})
+_HARMLESS = frozenset({LOCK, NODES, IDENTITY + ".tmp", "lost+found"})
 """What may lie in a directory that has no identity yet: our own first steps, and a file system's root."""
+_UNSEALED_BOOK = frozenset({"version", "addresses", "incarnations", "lives"})
+"""The keys of an address book before 0.3.0, which had no checksum."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -89,6 +99,11 @@ class DataDirectory:
         self.path = path
         self.identity = identity
         self.lives = lives
+        self.files = lives.files
+        self.started_over = ""
+        """Why this start has set the directory's files aside; empty if it has not."""
+        self.damaged: list[str] = []
+        """Small files that were damaged at this start, which did without them."""
         self._disk = disk
         self._lock = lock
 
@@ -101,10 +116,12 @@ class DataDirectory:
         new_node_id: Callable[[], NodeId],
         new_life: Callable[[], int] = draw_life,
         realm: str = "",
+        start_over: bool = False,
     ) -> "DataDirectory":
         """Lock the directory (created if its parent exists), find or draw its identity, and count the start.
 
         `new_node_id` draws a random 63-bit number, not 0; it is called only where there is no identity yet.
+        With `start_over`, a directory that has forgotten promises becomes a new node instead of being refused.
 
         Raises:
             DataDirectoryInUse: another process holds the lock; the message has its pid.
@@ -117,16 +134,20 @@ class DataDirectory:
             make_directory(disk, path)
             lock = _take_lock(disk, path, process_id)
             try:
+                started_over = _maybe_start_over(disk, path) if start_over else ""
                 lives = Lives(disk, path, new_life, realm)
                 identity = _next_identity(disk, path, new_node_id)
-                _save_identity(disk, path, identity)
+                _, damaged = read_mirrored(disk, f"{path}/{IDENTITY}")
+                _save_identity(lives.files, path, identity)
                 own_directory(disk, f"{path}/{REPLICAS}")
             except BaseException:
                 lock.close()
                 raise
         except OSError as error:
             raise _explain(path, error) from error
-        return DataDirectory(disk, path, lock, identity, lives)
+        data = DataDirectory(disk, path, lock, identity, lives)
+        data.started_over, data.damaged = started_over, damaged + lives.damaged
+        return data
 
     def set_cluster(self, cluster: ClusterId) -> None:
         """The node belongs to `cluster` from now on, durably; where its log exists already, that is remembered as well.
@@ -170,7 +191,7 @@ class DataDirectory:
 
     def _change_identity(self, identity: DirectoryIdentity) -> None:
         try:
-            _save_identity(self._disk, self.path, identity)
+            _save_identity(self.files, self.path, identity)
         except OSError as error:
             raise _explain(self.path, error) from error
         self.identity = identity
@@ -208,10 +229,13 @@ class DataDirectory:
         }
 
     def _book(self, part: str) -> dict[NodeId, object]:
+        path = f"{self.path}/{ADDRESSES}"
         try:
-            book = json.loads(read_file(self._disk, f"{self.path}/{ADDRESSES}"))
-            return {NodeId(int(node)): value for node, value in book[part].items()}
-        except (OSError, Corruption, ValueError, KeyError, TypeError, AttributeError):
+            book = read_book(self._disk, path)
+            return {NodeId(int(node)): value for node, value in book.get(part, {}).items()}
+        except (OSError, Corruption, ValueError, TypeError, AttributeError):
+            if self._disk.exists(path) and path not in self.damaged:
+                self.damaged.append(path)
             return {}
 
     def save_addresses(
@@ -228,7 +252,7 @@ class DataDirectory:
             "lives": {str(node): life for node, life in sorted((met or {}).items())},
         }
         try:
-            write_file_atomically(self._disk, f"{self.path}/{ADDRESSES}", json.dumps(book, indent=1).encode())
+            write_file_atomically(self._disk, f"{self.path}/{ADDRESSES}", seal(book))
         except OSError:
             return False
         return True
@@ -236,6 +260,31 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         self._lock.close()
+
+
+def read_book(disk: Disk, path: str) -> Facts:
+    """The address book in this file. Raises: `ValueError` and `Corruption` for damage, OSError."""
+    data = read_file(disk, path)
+    book = json.loads(data)
+    # One wrong digit would make this node take a healthy peer for a copy.
+    if isinstance(book, dict) and book.keys() <= _UNSEALED_BOOK:
+        return book
+    facts = unseal(data)
+    if "addresses" not in facts:
+        raise ValueError("it has the content of another file")
+    return facts
+
+
+def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
+    """Makes room for several nodes, and keeps other supervisors out until the file is closed. Raises: as `DataDirectory.open`."""
+    try:
+        make_directory(disk, path)
+        if not _had_identity(disk, path) and not disk.exists(f"{path}/{NODES}"):
+            _require_unused(disk, path)
+        own_directory(disk, f"{path}/{NODES}")
+        return _take_lock(disk, f"{path}/{NODES}", process_id)
+    except OSError as error:
+        raise _explain(path, error) from error
 
 
 def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
@@ -253,12 +302,43 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
     return lock
 
 
+def _maybe_start_over(disk: Disk, path: str) -> str:
+    """Sets the files aside if nobody may run under their identity any more. Returns why; empty if all is well."""
+    set_aside.sweep(disk, path)
+    reason = ""
+    try:
+        if set_aside.interrupted(disk, path):
+            reason = "the last start was interrupted while it set the data aside"
+        elif _had_identity(disk, path) and read_identity(disk, path).feature_level >= REPAIR:
+            reason = read_lives(disk, path).get("copy", "")
+    except Corruption as damage:
+        # Without a mirror the files are another program's, or an older release's.
+        if not any(disk.exists(f"{path}/{name}{MIRROR}") for name in (IDENTITY, LIVES)):
+            raise
+        reason = damage.message
+    if reason:
+        set_aside.set_aside(disk, path)
+    return reason
+
+
+def _had_identity(disk: Disk, path: str) -> bool:
+    own = [f"{path}/{name}" for name in (IDENTITY, IDENTITY + MIRROR, LIVES + MIRROR)]
+    return any(map(disk.exists, [*own, *hard_state_paths(f"{path}/{LOG}")]))
+
+
 def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DirectoryIdentity:
-    if disk.exists(f"{path}/{IDENTITY}"):
-        identity = _load_identity(disk, path)
+    if _had_identity(disk, path):
+        identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)
+    _require_unused(disk, path)
+    node = new_node_id()
+    assert 0 < node < 1 << 63, f"node id {node} is not a positive 63-bit number"
+    return DirectoryIdentity(node=node, cluster=NO_CLUSTER, incarnation=1, log_created=False)
+
+
+def _require_unused(disk: Disk, path: str) -> None:
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
-    if foreign:
+    if foreign and (set_aside.SET_ASIDE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
         raise ConfigError(
             f"{path} is not a raftcache data directory: it has no {IDENTITY}, and there are other files in it ({names}). "
@@ -266,9 +346,6 @@ def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> 
             "to vote: use an empty directory, the node joins as a new member.",
             metadata={"directory": path},
         )
-    node = new_node_id()
-    assert 0 < node < 1 << 63, f"node id {node} is not a positive 63-bit number"
-    return DirectoryIdentity(node=node, cluster=NO_CLUSTER, incarnation=1, log_created=False)
 
 
 def _facts(identity: DirectoryIdentity) -> dict[str, int | bool]:
@@ -281,43 +358,35 @@ def _facts(identity: DirectoryIdentity) -> dict[str, int | bool]:
     }
 
 
-def _checksum(facts: Mapping[str, object]) -> int:
-    return crc32c(json.dumps(facts, sort_keys=True).encode())
+def _save_identity(files: KeptFiles, path: str, identity: DirectoryIdentity) -> None:
+    write_mirrored(files, f"{path}/{IDENTITY}", _facts(identity))
 
 
-def _save_identity(disk: Disk, path: str, identity: DirectoryIdentity) -> None:
-    facts = _facts(identity)
-    text = json.dumps({**facts, "crc32c": _checksum(facts)}, indent=1)
-    write_file_atomically(disk, f"{path}/{IDENTITY}", text.encode() + b"\n")
-
-
-def _load_identity(disk: Disk, path: str) -> DirectoryIdentity:
-    identity_path = f"{path}/{IDENTITY}"
-    try:
-        facts = json.loads(read_file(disk, identity_path))
-        found = facts.pop("crc32c")
-        if found != _checksum(facts):
-            raise ValueError("the checksum is wrong")
-        level = facts["format_version"]
-        if level > NEWEST:
-            raise UnsupportedVersion(
-                f"{path} belongs to a cluster with feature level {level}, and this release knows up to {NEWEST}: "
-                "start the newer release again",
-                metadata={"found": str(level), "supported": str(NEWEST)},
-            )
-        return DirectoryIdentity(
-            node=NodeId(facts["node"]),
-            cluster=ClusterId(facts["cluster"]),
-            incarnation=facts["incarnation"],
-            log_created=facts["log_created"],
-            feature_level=level,
+def read_identity(disk: Disk, path: str) -> DirectoryIdentity:
+    """Who the directory at `path` is. Only reads. Raises: `Corruption`, `UnsupportedVersion`, OSError."""
+    intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}")
+    if not intact:
+        raise Corruption(f"{path} has no {IDENTITY}: its identity was lost", metadata={"file": f"{path}/{IDENTITY}"})
+    level = max(facts["format_version"] for facts in intact)
+    if level > NEWEST:
+        raise UnsupportedVersion(
+            f"{path} belongs to a cluster with feature level {level}, and this release knows up to {NEWEST}: "
+            "start the newer release again",
+            metadata={"found": str(level), "supported": str(NEWEST)},
         )
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    if intact[0]["node"] != intact[-1]["node"]:
         raise Corruption(
-            f"{identity_path} is damaged ({error}). Without it the node does not know who it is, and must not vote: put "
-            "an intact copy back, or move the directory away and start on an empty one, as a new member.",
-            metadata={"file": identity_path},
-        ) from error
+            f"{path}/{IDENTITY} and its mirror name different nodes", metadata={"file": f"{path}/{IDENTITY}"}
+        )
+    # Each of these only grows.
+    facts = max(intact, key=itemgetter("incarnation", "cluster", "log_created"))
+    return DirectoryIdentity(
+        node=NodeId(facts["node"]),
+        cluster=ClusterId(facts["cluster"]),
+        incarnation=facts["incarnation"],
+        log_created=facts["log_created"],
+        feature_level=level,
+    )
 
 
 def _explain(path: str, error: OSError) -> ConfigError | StorageFull:

@@ -50,8 +50,8 @@ class DiskFile(Protocol):
     def allocate(self, size: int) -> None:
         """Reserve space so that writes below `size` cannot fail with ENOSPC; the file becomes at least that long."""
 
-    def drop_cache(self) -> None:
-        """Forget clean pages, so that the next read shows what the disk holds. Dirty pages stay."""
+    def drop_cache(self, end: int = 0) -> None:
+        """Forget clean pages (below `end`, if given), so that the next read shows what the disk holds. Dirty pages stay."""
 
     def lock(self) -> bool:
         """Take the exclusive lock, without waiting; held until `close` or the end of the process."""
@@ -141,8 +141,8 @@ class OsFile:
     def allocate(self, size: int) -> None:
         os.posix_fallocate(self._descriptor, 0, size)
 
-    def drop_cache(self) -> None:
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    def drop_cache(self, end: int = 0) -> None:
+        os.posix_fadvise(self._descriptor, 0, end, os.POSIX_FADV_DONTNEED)
 
     def lock(self) -> bool:
         try:

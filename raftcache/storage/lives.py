@@ -15,16 +15,16 @@ Caveats: a copy that is as far as its original passes, and may: it has forgotten
 and counts its own starts only; its lives are part of the last one here.
 """
 
-import json
+import math
 import secrets
 from collections.abc import Callable
 from itertools import islice
 from operator import sub
 
-from crc32c import crc32c
-
-from raftcache.errors import Corruption, IdentityMismatch
-from raftcache.storage.disk import Disk, read_file, write_file_atomically
+from raftcache.errors import IdentityMismatch
+from raftcache.storage.disk import Disk
+from raftcache.storage.kept_files import KeptFiles
+from raftcache.storage.mirrored import Facts, read_mirrored, write_mirrored
 
 LIVES = "lives.json"
 LIVES_VERSION = 1
@@ -50,7 +50,8 @@ class Lives:
         """Raises: `IdentityMismatch` where the directory is known to be a copy, or from another realm, `Corruption`, OSError."""
         self.number = 0
         """Of the present life; 0 until it begins."""
-        self._disk = disk
+        self.files = KeptFiles(disk)
+        """Of the whole data directory, in which the lives are read first."""
         self._directory = directory
         self._draw = draw
         self._realm = realm
@@ -60,30 +61,22 @@ class Lives:
         """The life that ran last, whose end is still to be found."""
         self.disowned: dict[int, None] = {}
         """Lives of copies of this directory, in order: whoever met one of them proves nothing against this one."""
-        path = f"{directory}/{LIVES}"
-        if not disk.exists(path):
+        intact, self.damaged = read_mirrored(disk, f"{directory}/{LIVES}")
+        self._saves: int = max((facts.get("saves", 0) for facts in intact), default=0)
+        facts = _newest(intact)
+        if not facts:
             return  # new, or of release 0.1.0
-        try:
-            facts = json.loads(read_file(disk, path))
-            if facts.pop("crc32c") != _checksum(facts):
-                raise ValueError("the checksum is wrong")
-            if facts["copy"]:
-                raise IdentityMismatch(facts["copy"], metadata={"directory": directory})
-            if facts.get("realm", "") not in ("", realm):
-                raise IdentityMismatch(
-                    f"{directory} has run in the realm {facts['realm']!r}, and its data is not that of other realms any more: set "
-                    "node.realm to that, or start a new member on an empty directory (docs/operating/data-directories.md)",
-                    metadata={"directory": directory},
-                )
-            self._ended = {number: (log, votes) for number, log, votes in facts["ended"]}
-            self._last = facts["last"]
-            self.disowned = dict.fromkeys(facts.get("disowned", []))
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise Corruption(
-                f"{path} is damaged ({error}). By it other nodes know this one: put an intact one back, or move the data "
-                "directory away and start on an empty one, as a new member.",
-                metadata={"file": path},
-            ) from error
+        if facts["copy"]:
+            raise IdentityMismatch(facts["copy"], metadata={"directory": directory})
+        if facts.get("realm", "") not in ("", realm):
+            raise IdentityMismatch(
+                f"{directory} has run in the realm {facts['realm']!r}, and its data is not that of other realms any more: set "
+                "node.realm to that, or start a new member on an empty directory (docs/operating/data-directories.md)",
+                metadata={"directory": directory},
+            )
+        self._ended = {number: (log, votes) for number, log, votes in facts["ended"]}
+        self._last = facts["last"]
+        self.disowned = dict.fromkeys(facts.get("disowned", []))
 
     def begin(self, log: int, votes: int) -> None:
         """A new life, durable on return. The last one ended at `log` and `votes`, as recovery found them. Raises: OSError."""
@@ -113,12 +106,14 @@ class Lives:
         self._save()
 
     def renounce(self, reason: str) -> None:
-        """The directory is a copy: no process starts on it any more. Raises: OSError."""
+        """The directory has forgotten promises: no process runs under its identity any more. Raises: OSError."""
         self._save(copy=reason)
 
     def _save(self, copy: str = "") -> None:
         ended = [(number, *end) for number, end in self._ended.items()]
+        self._saves += 1
         facts = {
+            "saves": self._saves,
             "version": LIVES_VERSION,
             "copy": copy,
             "last": self._last,
@@ -126,9 +121,14 @@ class Lives:
             "realm": self._realm,
             "disowned": list(self.disowned),
         }
-        text = json.dumps({**facts, "crc32c": _checksum(facts)})
-        write_file_atomically(self._disk, f"{self._directory}/{LIVES}", text.encode() + b"\n")
+        write_mirrored(self.files, f"{self._directory}/{LIVES}", facts)
 
 
-def _checksum(facts: dict[str, object]) -> int:
-    return crc32c(json.dumps(facts, sort_keys=True).encode())
+def read_lives(disk: Disk, directory: str) -> Facts:
+    """What `Lives` saved last; empty if nothing. Only reads. Raises: `Corruption`, OSError."""
+    return _newest(read_mirrored(disk, f"{directory}/{LIVES}")[0])
+
+
+def _newest(intact: list[Facts]) -> Facts:
+    # A file without `saves` is from an older release, which ran after the mirror was written.
+    return max(intact, key=lambda facts: facts.get("saves", math.inf), default={})

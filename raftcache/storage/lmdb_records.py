@@ -11,6 +11,7 @@ Rules of this file:
   `set_mapsize` in service invalidates open readers.
 - No `lmdb.Error` leaves this file. Whatever LMDB reports on a read, a write or a flush may have rolled state that was
   already *answered* back to the last flush, so all of it becomes `StateLost`: stop serving, discard, rebuild.
+- A suspended environment (`open_states`) is reopened by its next use, and must then stand at the commit that closed it.
 - One environment per path and process; never fork after opening one (child processes are spawned by exec).
 
 Caveats: a cursor does not survive `flush()`; a scan that is continued across one fails an assertion. Anonymous memory
@@ -31,6 +32,7 @@ from typing import NoReturn
 import lmdb
 
 from raftcache.storage.live_state import Damaged, StateLost
+from raftcache.storage.open_states import OpenStates
 
 KEY_BYTES_MAX = 511
 """LMDB 0.9's compiled-in maximum. User keys are capped far below (`limits.key_bytes_max`), so exceeding it is a bug,
@@ -58,8 +60,21 @@ class LmdbConfig:
     under load leaves some behind every time (its reader pins the old pages; measured: 170 MiB at 20,000 random puts/s),
     and the writer uses them up again."""
     readers_max: int = 16
-    """Reader slots. A replica has at most one reader, the checkpoint copy; the rest is headroom for a slot that LMDB
+    """Reader slots. A replica has a reader for a checkpoint and one for a backup; the rest is headroom for a slot that LMDB
     frees late."""
+    open_states: OpenStates | None = None
+    """Of the node. None: the environment is never suspended."""
+
+
+@dataclass(slots=True)
+class _Suspended:
+    """What is known of an environment while it is closed."""
+
+    commit: int = 0
+    live_bytes: int = 0
+    used_bytes: int = 0
+    lost: StateLost | None = None
+    """Why it cannot be reopened."""
 
 
 class LmdbRecords:
@@ -73,8 +88,17 @@ class LmdbRecords:
         self.directory = directory
         self.flushes = 0
         """Since opening; a cursor belongs to the time between two of them."""
+        self._config = config
+        self._used = True
+        """Since the last `suspend_if_idle`."""
+        self._copies: list[PinnedCopy] = []
+        self._suspended: _Suspended | None = None
+        self._open()
+
+    def _open(self) -> None:
+        directory, config = self.directory, self._config
         try:
-            self._environment = lmdb.open(
+            self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
                 map_size=config.map_bytes * MAP_ROOM,
                 sync=False,
@@ -94,6 +118,49 @@ class LmdbRecords:
         except lmdb.Error as error:
             self._environment.close()
             raise _lost(directory, "begin", error) from error
+        if config.open_states is not None:
+            config.open_states.add(self)
+
+    def _use(self) -> lmdb.Transaction[bytes]:
+        self._used = True
+        if self._suspended is not None:
+            self._resume(self._suspended)
+        return self._transaction
+
+    def _resume(self, suspended: _Suspended) -> None:
+        if suspended.lost is None:
+            try:
+                self._open()
+            except StateLost:
+                # A process that is out of descriptors must not discard an intact state.
+                if self._config.open_states is not None:
+                    self._config.open_states.make_room()
+                self._open()
+            commit = self._environment.info()["last_txnid"]
+            if commit == suspended.commit:
+                self._suspended = None
+                return
+            # LMDB makes an empty environment where the file is gone, and takes the older of its two roots where that seems newer.
+            self._environment.close()
+            suspended.lost = _lost(
+                self.directory, "reopen", Damaged(f"it is at commit {commit}, not {suspended.commit}")
+            )
+        raise suspended.lost
+
+    def suspend_if_idle(self) -> bool:
+        """See `Suspendable`. Never raises: the next use meets the error."""
+        used, self._used = self._used, False
+        if self._suspended is not None:
+            return True
+        if used or not all(copy.released for copy in self._copies):
+            return False
+        try:
+            self.flush()
+            self._suspended = _Suspended(self._environment.info()["last_txnid"], self.live_bytes(), self.used_bytes())
+        except StateLost as error:
+            self._suspended = _Suspended(lost=error)
+        self._environment.close()
+        return True
 
     # --- kv.Records -----------------------------------------------------------------------------------------------
 
@@ -101,7 +168,7 @@ class LmdbRecords:
         """The value at `key`, or None. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
-            return self._transaction.get(key)
+            return self._use().get(key)
         except lmdb.Error as error:
             self._fail("get", error)
 
@@ -109,7 +176,7 @@ class LmdbRecords:
         """Write `key`. Raises: `StateLost`, also where the map or the disk is full."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
-            self._transaction.put(key, value)
+            self._use().put(key, value)
         except lmdb.Error as error:
             self._fail("put", error)
 
@@ -117,18 +184,19 @@ class LmdbRecords:
         """Remove `key`; True if it was there. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
-            return self._transaction.delete(key)
+            return self._use().delete(key)
         except lmdb.Error as error:
             self._fail("delete", error)
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Records with keys in `[lo, hi)`, ascending; `hi=None`: to the end. Lazy: the caller bounds it by stopping.
 
-        Must be finished or dropped before the next `flush()`. Raises: `StateLost`.
+        Must be finished or dropped before the next `flush()`, and before other records of the node are used, which may
+        suspend these. Raises: `StateLost`.
         """
         begun_at = self.flushes
         try:
-            for item in _scan(self._transaction, lo, hi):
+            for item in _scan(self._use(), lo, hi):
                 yield item
                 assert begun_at == self.flushes, f"scan begun after flush {begun_at} continued after {self.flushes}"
         except lmdb.Error as error:
@@ -137,7 +205,7 @@ class LmdbRecords:
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """The first `most` keys in `[lo, hi)`, ascending. Raises: `StateLost`."""
         try:
-            return _keys(self._transaction, lo, hi, most)
+            return _keys(self._use(), lo, hi, most)
         except lmdb.Error as error:
             self._fail("scan", error)
 
@@ -150,7 +218,7 @@ class LmdbRecords:
         """
         self.flushes += 1
         try:
-            self._transaction.commit()
+            self._use().commit()
             self._transaction = self._environment.begin(write=True)
         except lmdb.Error as error:
             self._fail("flush", error)
@@ -160,13 +228,18 @@ class LmdbRecords:
 
         Everything before the last `flush()` is in the copy, nothing after it. Raises: `StateLost`.
         """
+        self._use()
         try:
-            return PinnedCopy(self._environment, self._environment.begin(write=False), self.used_bytes())
+            copy = PinnedCopy(self._environment, self._environment.begin(write=False), self.used_bytes())
         except lmdb.Error as error:
             self._fail("begin of a copy", error)
+        self._copies = [*(each for each in self._copies if not each.released), copy]
+        return copy
 
     def used_bytes(self) -> int:
         """Bytes of the environment's file that hold pages, free ones included."""
+        if self._suspended is not None:
+            return self._suspended.used_bytes
         try:
             information = self._environment.info()
             return (information["last_pgno"] + 1) * self._environment.stat()["psize"]
@@ -175,6 +248,8 @@ class LmdbRecords:
 
     def live_bytes(self) -> int:
         """Bytes of pages that hold records, as of now; without LMDB's own list of free pages."""
+        if self._suspended is not None:
+            return self._suspended.live_bytes
         try:
             pages = self._transaction.stat()
         except lmdb.Error as error:
@@ -188,15 +263,19 @@ class LmdbRecords:
         """
         try:
             if synced:
-                self._transaction.commit()
+                self._use().commit()
                 self._environment.sync(True)
-            else:
+            elif self._suspended is None:
                 self._transaction.abort()
         except lmdb.Error as error:
             if synced:
                 self._fail("close", error)
         finally:
             self._environment.close()
+            # Whoever still holds these records must not reopen the files of their successor.
+            self._suspended = None
+            if self._config.open_states is not None:
+                self._config.open_states.remove(self)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
         raise _lost(self.directory, action, error) from error
@@ -210,6 +289,7 @@ class PinnedCopy:
         self._transaction = transaction
         self._used_bytes = used_bytes
         """Of the file, when the copy began."""
+        self.released = False
 
     def crowds(self) -> bool:
         """Whether the file has grown into the last tenth of its map since the copy began: the state would be lost next."""
@@ -233,6 +313,7 @@ class PinnedCopy:
     def release(self) -> None:
         """End the read transaction, so that LMDB may reuse pages again. The environment must still be open."""
         self._transaction.abort()
+        self.released = True
 
 
 class ClosedFile:

@@ -10,6 +10,7 @@ Invariants: `first_index() == start_index + 1`; the runs are ascending and cover
 are the last ones of the log, without gaps.
 """
 
+import contextlib
 import errno
 from array import array
 from bisect import bisect_right
@@ -21,8 +22,9 @@ from crc32c import crc32c
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta
-from raftcache.storage.segment import Segment
+from raftcache.raft.mending import LogEnd, Span, spans_of
+from raftcache.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta, data_bytes_of
+from raftcache.storage.segment import Damage, Segment
 from raftcache.storage.wal_format import LogState
 
 NOWHERE = 0
@@ -58,6 +60,7 @@ class ReplicaLog:
         "shard",
         "start_index",
         "start_term",
+        "unreadable",
     )
 
     def __init__(
@@ -74,6 +77,8 @@ class ReplicaLog:
         """An entry that is known to be committed, and all before it: the last one that was applied. Kept over a restart, roughly."""
         self.data_bytes = 0
         """Sum of the lengths of all entries' data."""
+        self.unreadable = Index(0)
+        """The first entry that a read has found damaged, while the log holds it; else 0."""
         self._newest_checkpoint: SnapshotMeta | None = None
         self._terms = array("Q")
         self._kinds = bytearray()
@@ -126,7 +131,7 @@ class ReplicaLog:
         """Entries `[lo, hi)`: the first in any case, then as many as keep the sum of their data within `bytes_max`.
 
         Raises:
-            Corruption: what was read back is not what was written; with the file, the offset and what to do.
+            Corruption: what was read back is not what was written; with the file and the offset. See `unreadable`.
         """
         if lo >= hi:
             return []
@@ -188,6 +193,21 @@ class ReplicaLog:
                 last_run = place + 1 == len(self._runs)
                 return lo, Index(self.last_index() + 1) if last_run else self._runs[place + 1][0]
         raise AssertionError(f"replica {self.replica} has no entry in segment {segment}")
+
+    def end(self) -> LogEnd:
+        return self.last_term(), self.last_index()
+
+    def segment_of(self, index: Index) -> int:
+        return self._runs[bisect_right(self._runs, index, key=_run_index) - 1][1]
+
+    def damage(self) -> Damage:
+        """Where the `unreadable` entry lies."""
+        index = self.unreadable
+        return Damage(
+            self._find_segment(self.segment_of(index)).path,
+            self._offsets[index - self.start_index - 1],
+            f"entry {index} of replica {self.replica} (shard {self.shard}) cannot be read as it was written",
+        )
 
     def state(self) -> LogState:
         """For a segment's `Opening`."""
@@ -267,6 +287,8 @@ class ReplicaLog:
         if index <= self.start_index:
             return
         assert index <= self.last_index(), f"replica {self.replica}: compaction to {index} of {self.last_index()}"
+        if self.unreadable <= index:
+            self.unreadable = Index(0)
         count = index - self.start_index
         cached_from = self.last_index() - len(self._cached)
         if index > cached_from:
@@ -299,6 +321,23 @@ class ReplicaLog:
         if self._cached and index > cached_from:
             self._forget(min(index - cached_from, len(self._cached)))
 
+    def cut_at_damage(self) -> "ReplicaLog":
+        """End before the `unreadable` entry. Returns the rest, from the next sound entry on; it may be empty."""
+        lost = self.unreadable
+        while lost < self.last_index() and not self._is_readable(Index(lost + 1)):
+            lost = Index(lost + 1)
+        place = lost - self.start_index
+        rest = ReplicaLog(self.replica, self.shard, cache=self._cache, find_segment=self._find_segment)
+        rest.start_index, rest.start_term = lost, Term(self._terms[place - 1])
+        if lost < self.last_index():
+            rest._terms, rest._kinds, rest._lengths = self._terms[place:], self._kinds[place:], self._lengths[place:]
+            rest._offsets, rest._crcs, rest.data_bytes = self._offsets[place:], self._crcs[place:], sum(rest._lengths)
+            first = rest.first_index()
+            rest._runs = [(first, self.segment_of(first)), *[run for run in self._runs if run[0] > first]]
+        self._truncate_from(self.unreadable)
+        self.committed = min(self.committed, self.last_index())
+        return rest
+
     def release(self) -> None:
         """The replica is removed: nothing of it stays in memory."""
         self._reset(self.start_index, self.start_term, entries=0)
@@ -327,7 +366,7 @@ class ReplicaLog:
         if place < 0 or place + len(terms) > len(self._terms):
             raise ValueError(f"moved entries [{first_index}, {first_index + len(terms)}) are not in the log")
         for term, kind, length, crc in zip(terms, kinds, lengths, crcs, strict=True):
-            if self._segment_of(Index(self.start_index + 1 + place)) != NOWHERE and self._terms[place] != term:
+            if self.segment_of(Index(self.start_index + 1 + place)) != NOWHERE and self._terms[place] != term:
                 raise ValueError(f"entry {self.start_index + 1 + place} has term {self._terms[place]}, moved as {term}")
             self.data_bytes += length - self._lengths[place]
             self._terms[place] = term
@@ -342,6 +381,7 @@ class ReplicaLog:
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
+        self.unreadable = Index(0)
         self._terms = array("Q", bytes(8 * entries))
         self._kinds = bytearray(entries)
         self._lengths = array("I", bytes(4 * entries))
@@ -355,6 +395,8 @@ class ReplicaLog:
             f"replica {self.replica}: entry {index} is at or below the start of the log, {self.start_index}"
         )
         cached_from = self.last_index() - len(self._cached)
+        if self.unreadable >= index:
+            self.unreadable = Index(0)
         dropped = self._cached[max(0, index - 1 - cached_from) :]
         del self._cached[len(self._cached) - len(dropped) :]
         self._cache.give_back(dropped)
@@ -367,11 +409,8 @@ class ReplicaLog:
         self._cache.give_back(self._cached[:count])
         del self._cached[:count]
 
-    def _segment_of(self, index: Index) -> int:
-        return self._runs[bisect_right(self._runs, index, key=_run_index) - 1][1]
-
     def _set_run(self, lo: Index, hi: Index, segment: int) -> None:
-        after = self._segment_of(hi) if hi <= self.last_index() else None
+        after = self.segment_of(hi) if hi <= self.last_index() else None
         runs = [run for run in self._runs if run[0] < lo]
         runs.append((lo, segment))
         if after is not None:
@@ -404,7 +443,10 @@ class ReplicaLog:
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            raise self._damaged(segment, start, lo, f"cannot be read ({error.strerror})") from error
+            if hi - lo == 1:
+                raise self._damaged(segment, start, lo, f"cannot be read ({error.strerror})") from error
+            # The bad sector may hold any of them, or lie in between.
+            return [self._read(Index(each), Index(each + 1))[0] for each in range(lo, hi)]
         found = []
         for place in range(lo - base, hi - base):
             offset = self._offsets[place]
@@ -415,10 +457,18 @@ class ReplicaLog:
             found.append(Entry(Term(self._terms[place]), index, _KINDS[self._kinds[place]], data))
         return found
 
+    def _is_readable(self, index: Index) -> bool:
+        try:
+            self._read(index, Index(index + 1))
+        except Corruption:
+            return False
+        return True
+
     def _damaged(self, segment: Segment, offset: int, index: Index, what: str) -> Corruption:
+        self._cache.read_failed = True
+        self.unreadable = min(self.unreadable or index, index)
         return Corruption(
-            f"{segment.path}, offset {offset}: entry {index} of replica {self.replica} (shard {self.shard}) {what}. "
-            "The other replicas have it: remove this replica and add a new one on a sound disk.",
+            f"{segment.path}, offset {offset}: entry {index} of replica {self.replica} (shard {self.shard}) {what}",
             metadata={"file": segment.path, "offset": str(offset), "shard": str(self.shard), "index": str(index)},
         )
 
@@ -426,11 +476,13 @@ class ReplicaLog:
 class RecentEntries:
     """What all logs of a node keep in memory together: the newest entries, within a byte limit, oldest first out."""
 
-    __slots__ = ("_queue", "bytes_held", "bytes_max")
+    __slots__ = ("_queue", "bytes_held", "bytes_max", "read_failed")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes_held = 0
+        self.read_failed = False
+        """Some log may be `unreadable`. Spares a look at each of them."""
         self._queue: deque[tuple[ReplicaLog, Index]] = deque()
         """(log, last index) of each append, in order. What a log dropped by itself stays queued, harmlessly."""
 
@@ -445,8 +497,23 @@ class RecentEntries:
             oldest.forget_through(upto)
 
     def give_back(self, entries: Sequence[Entry]) -> None:
-        self.bytes_held -= sum(len(entry.data) for entry in entries) + len(entries) * ENTRY_OVERHEAD_BYTES
+        self.bytes_held -= data_bytes_of(entries) + len(entries) * ENTRY_OVERHEAD_BYTES
         assert self.bytes_held >= 0, f"{self.bytes_held} bytes of recent entries"
+
+
+def spans_in(pieces: list[ReplicaLog]) -> list[Span]:
+    """What these logs or remnants hold."""
+    return [span for log in pieces for span in spans_of(log.term, after=log.start_index, last=log.last_index())]
+
+
+def read_span(pieces: list[ReplicaLog], span: Span, bytes_max: int) -> list[Entry]:
+    """The first entries of `span`, as `ReplicaLog.entries` limits them; none if no piece can read them."""
+    for log in pieces:
+        if span.first > log.start_index and log.term(span.first) == span.term:
+            with contextlib.suppress(Corruption):
+                entries = log.entries(span.first, Index(min(span.last, log.last_index()) + 1), bytes_max)
+                return [entry for entry in entries if entry.term == span.term]
+    return []
 
 
 def _run_index(run: tuple[Index, int]) -> Index:

@@ -6,6 +6,7 @@ be lost only by its own missing fdatasync. No file is ever used twice.
 """
 
 import re
+from dataclasses import dataclass
 
 from raftcache.ids import ClusterId, NodeId
 from raftcache.storage.disk import Disk, DiskFile, zero_fill
@@ -15,10 +16,22 @@ _NAME = re.compile(r"([0-9a-f]{16})\.wal")
 _TEMPORARY_SUFFIX = ".wal.tmp"
 
 
+@dataclass(frozen=True, slots=True)
+class Damage:
+    """A place in a file of the log that is not as it was written."""
+
+    path: str
+    offset: int
+    what: str
+
+    def __str__(self) -> str:
+        return f"{self.path}, offset {self.offset}: {self.what}"
+
+
 class Segment:
     """An open segment file."""
 
-    __slots__ = ("file", "number", "path", "seed", "size")
+    __slots__ = ("file", "number", "path", "seed", "size", "used")
 
     def __init__(self, path: str, number: int, file: DiskFile, *, size: int, node: NodeId) -> None:
         self.path = path
@@ -26,6 +39,8 @@ class Segment:
         self.file = file
         self.size = size
         """Bytes that are allocated and zero-filled; batches must fit below it."""
+        self.used = 0
+        """Where its last batch ends."""
         self.seed = segment_seed(node, number)
 
 
@@ -53,7 +68,7 @@ def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluste
     file = disk.open(temporary, create=True)
     try:
         zero_fill(file, size)
-        file.pwrite(encode_segment_header(cluster, node, number), 0)
+        file.pwrite(encode_segment_header(cluster, node, number, size), 0)
         file.fdatasync()
         disk.rename(temporary, path)
         disk.fsync_directory(directory)

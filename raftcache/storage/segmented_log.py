@@ -13,6 +13,7 @@ Rules of this file:
 Invariants: `synced <= end`; `vouched <= synced`; `unsynced` are the segments written to since the last sync.
 """
 
+import contextlib
 import errno
 import threading
 from collections.abc import Callable, Sequence
@@ -98,6 +99,10 @@ class SegmentedLog:
         self.segments = recovered.segments
         """Oldest first; the same dict that the logs look their segments up in."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
+        self.suspects = recovered.suspects
+        """Segments that may hold lost entries. They are never cut, and only `delete_kept` deletes them."""
+        self._kept: list[Segment] = []
+        """The suspects that the log has left; closed."""
         self.current: Segment | None = None
         self.offset = 0
         """In the current segment, where the next batch goes."""
@@ -127,11 +132,7 @@ class SegmentedLog:
         Raises: OSError, `StorageFull`.
         """
         # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
-        for segment in dead:
-            segment.file.close()
-            self._disk.unlink(segment.path)
-        if dead:
-            self._disk.fsync_directory(self._directory)
+        self._give_up(dead)
         cut = self.synced
         if not self.spares:
             try:
@@ -142,11 +143,11 @@ class SegmentedLog:
         self._roll()
         self.sync()
         left = self.segments.get(cut >> OFFSET_BITS)
-        if left is not None:
+        if left is not None and left.number not in self.suspects:
             # The cut is recorded. Giving the rest of the file back as well keeps a node in a restart loop from filling
             # the disk with segments that it hardly used.
             used = cut & ((1 << OFFSET_BITS) - 1)
-            if used < left.size:
+            if left.used == used < left.size:
                 left.file.truncate(used)
                 left.file.fdatasync()
                 left.size = used
@@ -211,6 +212,12 @@ class SegmentedLog:
         self._write(builder, self.current, offset)
         return self.current.number, offset
 
+    def leave(self, number: int) -> bool:
+        """Go on in a later segment than `number`. False while there is no spare."""
+        if self.end >> OFFSET_BITS <= number and self.spares:
+            self._roll()
+        return self.end >> OFFSET_BITS > number
+
     def sync(self) -> None:
         """Make all batches durable; the oldest segment first, so that a hole can only be at the end."""
         end, watermark = self.end, self._last_watermark
@@ -232,12 +239,25 @@ class SegmentedLog:
 
     def delete_before(self, number: int) -> None:
         """Unlink older segments, which a proven record has renounced."""
-        doomed = [older for older in self.segments if older < number]
+        self._give_up([self.segments.pop(older) for older in tuple(self.segments) if older < number])
+
+    def delete_kept(self) -> None:
+        """Unlink the suspects that the log has left."""
+        kept, self._kept = self._kept, []
+        self._unlink(kept)
+
+    def _give_up(self, segments: Sequence[Segment]) -> None:
+        for segment in segments:
+            segment.file.close()
+        self._kept += [segment for segment in segments if segment.number in self.suspects]
+        self._unlink([segment for segment in segments if segment not in self._kept])
+
+    def _unlink(self, doomed: Sequence[Segment]) -> None:
         try:
-            for older in doomed:
-                segment = self.segments.pop(older)
-                segment.file.close()
-                self._disk.unlink(segment.path)
+            for segment in doomed:
+                # A file that is gone already is one kind of damage.
+                with contextlib.suppress(FileNotFoundError):
+                    self._disk.unlink(segment.path)
                 self.stats.segments_deleted += 1
             if doomed:
                 self._disk.fsync_directory(self._directory)
@@ -266,7 +286,7 @@ class SegmentedLog:
             segment.file.pwrite(framed, offset)
         except OSError as error:
             self._fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
-        self.offset = offset + len(framed)
+        self.offset = segment.used = offset + len(framed)
         self.stats.batches += 1
         self.stats.bytes += len(framed)
 

@@ -16,6 +16,8 @@ Rules of this file:
   complete, verified and synced; a crash at any step reopens as before the step or as after it.
 - A checkpoint is *verified* when its record checksums, its recomputed hashes, its counts and its index are what it
   says they are, and its bytes have their digest. Only verified ones are installed, sent, or let the log be compacted.
+- A received checkpoint is verified by its digest alone, as read back from the disk: the node that made it checked every record of
+  these very bytes. A converted one has other bytes, and is checked record by record.
 - Everything is called on the node's loop. What takes long runs as a `background` job, and its continuation on the loop.
 
 There is one `StateStore` and two sets of parts: LMDB, child processes and threads (`lmdb_state.py`), and memory, inline
@@ -23,7 +25,7 @@ and deterministic, for the simulator, which so crashes the transitions that prod
 
 Caveats: a received checkpoint is newer than the log until the node has reset the log to start after it. After a crash
 in between, `open` returns a state beyond the log's last entry: the node then finishes the reset. A checkpoint that was
-damaged after its verification is found at the next start or by its receiver, not before.
+damaged after its verification is found by the scrub, when it is sent, or at the next start.
 """
 
 import threading
@@ -37,6 +39,8 @@ from raftcache.kv.records import Records
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.background import Background, Cancelled, Continuation, Job, Jobs, Post, nothing
+from raftcache.storage.backup_copy import BackupCopy
+from raftcache.storage.checkpoint_check import CheckpointCheck
 from raftcache.storage.checkpoint_file import LOGICAL_FORMAT, CheckpointHeader
 from raftcache.storage.checkpoint_result import (
     CheckpointDamaged,
@@ -49,8 +53,16 @@ from raftcache.storage.checkpoint_result import (
     cancelled,
     failed,
 )
-from raftcache.storage.checkpoints import Checkpoints, Draft, Outgoing, storage_error
-from raftcache.storage.clean_marker import consume_marker, position_of, write_marker
+from raftcache.storage.checkpoints import (
+    SYNC_EVERY_BYTES,
+    Checkpoints,
+    Draft,
+    OnDamage,
+    Outgoing,
+    SyncFailed,
+    storage_error,
+)
+from raftcache.storage.clean_marker import MARKER_FILE, consume_marker, position_of, read_marker, write_marker
 from raftcache.storage.disk import Disk, make_directory, parent_of, remove_tree
 from raftcache.storage.incoming import IncomingCheckpoint
 from raftcache.storage.live_state import Damaged, LiveState, StateLost, Verified, Verifier
@@ -67,6 +79,9 @@ __all__ = [
     "StateStore",
 ]
 
+FOLLOW_SECONDS = 0.01
+"""Between two looks at an arriving snapshot: a piece takes 30 ms at the default pace."""
+
 
 @dataclass(slots=True, frozen=True)
 class StateConfig:
@@ -77,6 +92,8 @@ class StateConfig:
     because the copy waits for its syncs. Not lower, because the copy pins old pages while it lasts. 0 = unpaced."""
     free_bytes_min: int = 256 << 20
     """Left free on the disk by checkpoints, own and received, so that the log can go on."""
+    follow_bytes_min: int = 2 * SYNC_EVERY_BYTES
+    """A snapshot of this size is read back while it arrives. 0: never, for jobs that have no thread of their own."""
 
 
 class StateStore:
@@ -118,13 +135,18 @@ class StateStore:
         """The form in which this store takes a checkpoint as it is. Others need `begin_conversion` at the sender."""
         return self._live.format
 
+    def report_damage_to(self, on_damage: OnDamage) -> None:
+        """It hears of each checkpoint, marker and closed live state that is refused."""
+        self._checkpoints.on_damage = on_damage
+
     # --- Opening and closing --------------------------------------------------------------------------------------
 
-    def open(self) -> Records | None:
+    def open(self, *, keep_marker: bool = False) -> Records | None:
         """The state to go on from; None for a replica that never had one. The records say which index they are at.
 
         That is the live state if the marker vouches for it, else the newest intact checkpoint: the caller checks that
         its log reaches it. Blocks for the digest and the copy of a checkpoint.
+        With `keep_marker` a resumed state survives a crash; call `drop_marker` before it changes.
         Raises: `Corruption` where there are checkpoints but none is intact; the store can still take an incoming
         checkpoint and `install` it. `StateLost` where the disk or LMDB refuses. `UnsupportedVersion` where a newer
         release was here.
@@ -133,10 +155,16 @@ class StateStore:
         with self._losing_state():
             make_directory(self._disk, parent_of(self.directory))
             make_directory(self._disk, self.directory)
-            proof = consume_marker(self._disk, self.directory)
+            marked = self._disk.exists(marker := f"{self.directory}/{MARKER_FILE}")
+            proof = read_marker(self._disk, self.directory) if marked else None
             self._checkpoints.sweep()
         self._records = self._resume(proof) if proof is not None else None
         self.resumed = self._records is not None
+        if not (keep_marker and self.resumed):
+            self.drop_marker()
+        if marked and not self.resumed:
+            path = marker if proof is None else f"{self.directory}/live"
+            self._checkpoints.on_damage(path, f"{marker} does not vouch for the live state, which is rebuilt")
         while (newest := self._checkpoints.newest()) is not None:
             try:
                 if newest.format != self.format:
@@ -157,6 +185,15 @@ class StateStore:
             )
         return self._records
 
+    def drop_marker(self) -> None:
+        """After this, a crash costs the live state. Raises: `StateLost`, with the state closed."""
+        with self._losing_state():
+            try:
+                consume_marker(self._disk, self.directory)
+            except OSError:
+                self.discard_live()
+                raise
+
     def begin_open(self, on_ready: Continuation, *, afresh: bool = False) -> None:
         """After `discard_live`: makes the newest checkpoint ready beside the loop, so that `open` need not copy it, which holds the
         loop up for 4 ms a MiB. Calls back in any case; `open` finds out what went wrong.
@@ -164,7 +201,7 @@ class StateStore:
         With `afresh` the checkpoints go instead: what they hold adds up, and is wrong all the same.
         """
         if afresh:
-            self._checkpoints = Checkpoints(self._disk, self._checkpoints.directory)
+            self._checkpoints = Checkpoints(self._disk, self._checkpoints.directory, self._checkpoints.on_damage)
 
             def remove(job: Job) -> Continuation:
                 # What a failing disk keeps is found to be wrong once more.
@@ -223,19 +260,42 @@ class StateStore:
         with self._losing_state():
             records = self._live.create()
             write(records)
-            self._live.flush()
+            self._checkpoint_now(meta, lambda draft: Verified.of(records, draft.digest.digest()))
+        self._records = records
+        return records
+
+    def keep_resumed(self, meta: SnapshotMeta) -> bool:
+        """Makes a checkpoint of the state that `open` has just resumed, and blocks for that. False if it does not add up.
+
+        Raises: `SyncFailed` (fatal), `StateLost`. A marker that was kept still holds, for a later attempt.
+        """
+        try:
+            self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, Job()))
+        except Damaged:
+            return False
+        except SyncFailed:
+            raise
+        except (RaftCacheError, OSError) as error:
+            raise StateLost(f"{self.directory}: {error}; free space or check the disk") from error
+        self._prune()
+        return True
+
+    def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[Draft], Verified]) -> None:
+        self._live.flush()
+        draft = self._checkpoints.draft()
+        try:
             copy = self._live.copy()
-            draft = self._checkpoints.draft()
             try:
                 copy.draw(draft.append)
             finally:
                 copy.release()
             draft.seal()
-            header = self._checked(Verified.of(records, draft.digest.digest()), draft, meta)
+            header = self._checked(verify(draft), draft, meta)
             draft.publish(header)
+        except (Damaged, RaftCacheError, OSError):
+            draft.discard()
+            raise
         self._checkpoints.add(header)
-        self._records = records
-        return records
 
     def flush(self) -> None:
         """Hands what was applied to LMDB's files, without a sync. Raises: `StateLost`."""
@@ -295,6 +355,18 @@ class StateStore:
         """The newest verified checkpoint, known after `open`: may be sent, and the log may be compacted up to it."""
         header = self._checkpoints.newest()
         return header.meta if header else None
+
+    def check_newest(self) -> CheckpointCheck | None:
+        """For the scrub; None without a checkpoint."""
+        header = self._checkpoints.newest()
+        return None if header is None else self._checkpoints.check(header)
+
+    def refuse_damaged(self, check: CheckpointCheck) -> bool:
+        """Gives up the checkpoint if the check has found damage, and it was not just pruned. Returns whether it did."""
+        if not check.damage or self._checkpoints.newest() is not check.header:
+            return False
+        self._checkpoints.refuse(check.header, check.damage)
+        return True
 
     def begin_checkpoint(self, meta: SnapshotMeta, on_done: OnCheckpoint) -> None:
         """Flushes, then makes a checkpoint of exactly that state, which `meta` must describe. One at a time per store.
@@ -396,22 +468,27 @@ class StateStore:
                 raise
             if prepare:
                 self._prepare(header, job)
-            return partial(self._published, header, on_done)
+            return partial(self._published, header, on_done, known=known)
 
         self._jobs.start(name, work, partial(on_done, cancelled(meta)))
 
     def _prepare(self, header: CheckpointHeader, job: Job) -> None:
         """Makes the checkpoint ready for `install`, which does this itself where it was not done."""
-        with self._preparing:
-            self._prepared = None
-            try:
-                self._live.prepare(_cancellable(self._checkpoints.blocks(header), job))
-            except (RaftCacheError, OSError):
-                return
-            self._prepared = header.meta
+        with self._preparing, suppress(RaftCacheError, OSError):
+            self._prepare_from(self._checkpoints.blocks(header), header.meta, job)
 
-    def _published(self, header: CheckpointHeader, on_done: OnCheckpoint) -> None:
+    def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, job: Job) -> None:
+        """The caller holds `_preparing`."""
+        self._prepared = None
+        self._live.prepare(_cancellable(blocks, job))
+        self._prepared = meta
+
+    def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
         if self._checkpoints.find(header.meta) is None:
+            if known:
+                # The draft was discarded for an equal checkpoint, which has been refused or pruned since.
+                on_done(cancelled(header.meta))
+                return
             self._checkpoints.add(header)
         self._prune()
         on_done(CheckpointVerified(header.meta, header.state_bytes, header.record_count))
@@ -479,6 +556,42 @@ class StateStore:
 
         self._jobs.start("conversion", work, partial(on_done, cancelled(meta)))
 
+    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
+        """Copies the live state, whose machine must have been flushed. `on_done` gets the copy, or why there is none."""
+        try:
+            target = BackupCopy(self.directory)
+        except OSError as error:
+            self._jobs.post(partial(on_done, str(error)))
+            return
+
+        def give_up(reason: str) -> None:
+            target.close()
+            on_done(reason)
+
+        try:
+            self._live.flush()
+            copy = self._live.copy()
+        except StateLost as error:
+            # The replica meets the same error at its next step.
+            self._jobs.post(partial(give_up, error.message))
+            return
+
+        def work(job: Job) -> Continuation:
+            def write(block: bytes) -> None:
+                target.append(block)
+                pace = self._config.copy_bytes_per_second
+                job.pause(len(block) / pace if pace else 0)
+
+            try:
+                copy.draw(write)
+            except (Damaged, RaftCacheError, OSError) as error:
+                return partial(give_up, str(error))
+            finally:
+                copy.release()
+            return partial(on_done, target)
+
+        self._jobs.start("backup copy", work, partial(give_up, "its replica moved on"))
+
     # --- Receiving ------------------------------------------------------------------------------------------------
 
     def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingCheckpoint:
@@ -498,38 +611,79 @@ class StateStore:
         except OSError as error:
             raise storage_error(error, action=f"{self.directory}: begin to receive a snapshot") from error
         self._incoming = IncomingCheckpoint(
-            draft, meta, size=size, digest=digest, jobs=self._jobs, receive=self._receive
+            draft, meta, size=size, digest=digest, jobs=self._jobs, follow=self._follow, receive=self._receive
         )
         return self._incoming
 
-    def _receive(self, draft: Draft, meta: SnapshotMeta, header: CheckpointHeader, on_done: OnCheckpoint) -> None:
-        """All bytes are there: from here on as with an own checkpoint, but that the header is checked too."""
-        if header.format not in (self.format, LOGICAL_FORMAT):
-            draft.discard()
-            error = UnsupportedVersion(f"a snapshot came as '{header.format}'; this node takes '{self.format}'")
-            self._jobs.post(partial(on_done, failed(meta, error)))
+    def _follow(self, draft: Draft, header: CheckpointHeader) -> None:
+        """Proves a large snapshot while it arrives. Where that fails, `_receive` tries again and reports why."""
+
+        def work(job: Job) -> Continuation:
+            with suppress(RaftCacheError, OSError):
+                self._prove(draft, header, job)
+            return nothing
+
+        if header.format == self.format and 0 < self._config.follow_bytes_min <= header.state_bytes:
+            self._jobs.start("incoming copy", work, nothing)
+
+    def _prove(self, draft: Draft, header: CheckpointHeader, job: Job) -> None:
+        """One pass proves what the disk holds, and copies it for the live state. Raises: `Corruption`, `OSError`."""
+        with self._preparing:
+            if not draft.proven:
+                self._prepare_from(draft.read_back(header, partial(job.pause, FOLLOW_SECONDS)), header.meta, job)
+                draft.proven = True
+
+    def _receive(
+        self,
+        draft: Draft,
+        meta: SnapshotMeta,
+        header: CheckpointHeader,
+        await_syncs: Callable[[], None],
+        on_done: OnCheckpoint,
+    ) -> None:
+        """All bytes are there: verifies and publishes them, and makes them ready for `install`."""
+
+        def seal() -> None:
+            await_syncs()
+            draft.seal()
+            if draft.digest.digest() != header.digest:
+                raise Corruption(f"the snapshot at index {meta.index} was damaged on its way: its digest differs")
+
+        def take(job: Job) -> CheckpointHeader:
+            seal()
+            if header.format != self.format:
+                raise UnsupportedVersion(f"a snapshot came as '{header.format}'; this node takes '{self.format}'")
+            self._prove(draft, header, job)
+            return header
+
+        if header.format == LOGICAL_FORMAT != self.format:
+            self._convert(draft, header, seal, on_done)
+        else:
+            self._start_publication("incoming checkpoint", draft, meta, take, on_done)
+
+    def _convert(self, draft: Draft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint) -> None:
+        """Makes a checkpoint of a received logical stream, and verifies it like an own one."""
+        meta = header.meta
+        try:
+            native = self._checkpoints.draft()
+        except OSError as error:
+            refusal = error
+
+            def refuse(job: Job) -> CheckpointHeader:
+                seal()
+                raise refusal
+
+            self._start_publication("incoming checkpoint", draft, meta, refuse, on_done)
             return
-        native = draft
-        if header.format != self.format:
-            try:
-                native = self._checkpoints.draft()
-            except OSError as os_error:
-                draft.discard()
-                self._jobs.post(partial(on_done, failed(meta, os_error)))
-                return
 
         def make(job: Job) -> CheckpointHeader:
             try:
-                draft.seal()
-                if draft.digest.digest() != header.digest:
-                    raise Corruption(f"the snapshot at index {meta.index} was damaged on its way: its digest differs")
-                if native is not draft:
-                    self._verifier.convert(draft.state_path, native.state_path, to_logical=False, job=job)
-                    native.adopt()
-                    native.seal()
+                seal()
+                self._verifier.convert(draft.state_path, native.state_path, to_logical=False, job=job)
+                native.adopt()
+                native.seal()
             finally:
-                if native is not draft:
-                    draft.discard()
+                draft.discard()
             found = self._checked(self._verifier.verify(native.state_path, job), native, meta)
             if (found.record_count, found.state_hash) != (header.record_count, header.state_hash):
                 raise Damaged(

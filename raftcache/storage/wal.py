@@ -15,15 +15,19 @@ Rules of this file:
   older records that it supersedes are still there;
 - any error of write, fdatasync or rename ends the process (`fatal`): after a failed fsync the page cache shows what the
   disk lacks, and a retry would succeed. Except ENOSPC while allocating ahead: then `full` is set, `StorageFull` raised,
-  and nothing written.
+  and nothing written;
+- a log that has lost entries to damage has a *floor* (`wal_salvage`). It is durable before any record speaks of the shorter log.
+  Until it goes, the log's *remnants* hold segments, and are moved, like its entries;
+- segments are deleted oldest first, so a damaged one is vacated together with all before it;
+- a damaged file stays on the disk while any log has a floor. It may be the last copy, and readable at the next start.
 
 Threads: `preallocate` may run in a thread at any time, and one of `sync`, `mark_synced` and `collect`. Meanwhile nothing
 else may be called but what reads.
 
 Caveats: (1) damage to exactly the last synced batch, before anything vouches for it, is taken for a torn tail; call
 `mark_synced` when idle. (2) A sector is assumed to be written whole, and rewriting it with the same leading bytes to
-leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors. (3) This version refuses to
-start on damage; it does not yet isolate the replicas concerned.
+leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors. (3) Before `enable_repair`,
+`open` refuses a damaged log.
 """
 
 import contextlib
@@ -34,22 +38,44 @@ from typing import NoReturn
 
 from raftcache.errors import Corruption, StorageFull
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Entry, HardState, SnapshotMeta
+from raftcache.raft.mending import LogEnd, next_fetch
+from raftcache.raft.messages import Entry, HardState, SnapshotMeta, data_bytes_of
 from raftcache.storage.committed_marks import Marks, load_marks, save_marks
 from raftcache.storage.disk import Disk, exit_process, own_directory
-from raftcache.storage.hard_state import HardStateFiles, hard_state_paths
-from raftcache.storage.replica_log import RecentEntries, ReplicaLog
-from raftcache.storage.segment import segment_numbers
+from raftcache.storage.hard_state import HardStateFiles, Ledger, hard_state_paths
+from raftcache.storage.replica_log import RecentEntries, ReplicaLog, read_span, spans_in
+from raftcache.storage.segment import Damage, segment_numbers
+from raftcache.storage.segment_check import SegmentCheck
 from raftcache.storage.segmented_log import SegmentedLog, WalConfig, WalStats
-from raftcache.storage.wal_format import BATCH_HEADER_BYTES, ENTRY_BYTES, BatchBuilder, Opening, Position
-from raftcache.storage.wal_recovery import Recovered, recover
+from raftcache.storage.wal_format import (
+    BATCH_HEADER_BYTES,
+    END_BYTES,
+    ENTRY_BYTES,
+    OFFSET_BITS,
+    BatchBuilder,
+    Opening,
+    Position,
+    encode_end,
+)
+from raftcache.storage.wal_recovery import Recovered, durable_segments, recover, scan
+from raftcache.storage.wal_salvage import recover_or_salvage
 
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
 MOVE_BYTES_MAX = 1 << 20
 """Entries written again per `collect`: a few milliseconds of the loop."""
 
-UNDIVIDED = 1 << 62
+MOVED_BATCH_BYTES_MAX = 16 << 10
+"""One flipped bit costs a whole batch. In large ones, damage at different places of two nodes would take the same entries."""
+
+ENDS_SPACING = 2
+"""An `Ends` record is due after this many times its own size of other records: in every second batch of one small entry with
+five replicas, in every batch under load. Only damage behind the last one leaves the ends of the logs in doubt."""
+
+ANYWHERE = 1 << 62
+"""Where a log may have ended whose tail is lost."""
+
+UNDIVIDED = 1 << 60
 """No limit: the usual write fits into one batch, and is only taken apart after it turned out not to."""
 
 
@@ -105,6 +131,18 @@ class Wal:
         self._hard_state = hard_state
         self._logs = recovered.logs
         self._removed = recovered.removed
+        self._node = node
+        self.repairs = hard_state.saved.ledger is not None
+        """See `enable_repair`."""
+        self.damage = recovered.damage
+        """What was found at `open` or condemned since. Whoever reports it empties the list."""
+        self._floors = recovered.floors
+        self._remnants = recovered.remnants
+        self._condemned = recovered.number_max if recovered.salvaged else 0
+        """Segments up to this number are to be vacated."""
+        self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
+        """Kept encoded, so that an `Ends` record costs one join."""
+        self._bytes_since_ends = 0
         self._tail = SegmentedLog(
             disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal, opening=self._opening
         )
@@ -128,7 +166,7 @@ class Wal:
         gets what `durable` was at the end of the last life, before anything is written.
 
         Raises:
-            Corruption: synced data is damaged or missing; names the file and offset, and says what to do.
+            Corruption: synced data is damaged or missing beyond repair; names the file and offset, and says what to do.
             IdentityMismatch, UnsupportedVersion: files of another node, or of a newer release.
             StorageFull: no space for the fresh segment.
         """
@@ -147,16 +185,16 @@ class Wal:
                 disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal
             )
             cache = RecentEntries(config.cache_bytes_max)
-            recovered = recover(
-                disk,
-                directory,
-                cluster=cluster,
-                node=node,
-                watermark=hard_state.watermark,
-                cache=cache,
-                fatal=fatal,
-            )
-            on_recovered(recovered.end, hard_state.sequence)
+            repairs = hard_state.saved.ledger is not None
+            scanned = {
+                segment.number: scan(segment, cluster=cluster, node=node, tolerant=repairs)
+                for segment in durable_segments(disk, directory, node=node, fatal=fatal)
+            }
+            if repairs:
+                recovered = recover_or_salvage(scanned, directory, hard_state.saved, cache)
+            else:
+                recovered = recover(scanned, directory, watermark=hard_state.watermark, cache=cache)
+            on_recovered(ANYWHERE if recovered.tail_lost else recovered.end, hard_state.sequence)
             wal = Wal(
                 disk,
                 directory,
@@ -168,6 +206,10 @@ class Wal:
                 cache=cache,
                 fatal=fatal,
             )
+            if repairs:
+                # The last life may have ended before it had moved them all; see `enable_repair`.
+                unlinked = [number for number in recovered.segments if scanned[number].has_unlinked_entries()]
+                wal._condemned = max([wal._condemned, *unlinked])
             wal._begin(recovered)
         except OSError as error:
             if error.errno == errno.ENOSPC:
@@ -176,6 +218,8 @@ class Wal:
         return wal
 
     def _begin(self, recovered: Recovered) -> None:
+        if recovered.salvaged:
+            self._save_hard_state(closed=True)
         self._tail.begin(recovered.dead)
         for replica in self._hard_state.replicas():
             if replica not in self._logs:
@@ -206,7 +250,8 @@ class Wal:
     def hard_state(self, replica: ReplicaId) -> HardState:
         """As durable (or as about to be, after a `write`). Raft §5.1: the term is never below that of the log."""
         state = self._hard_state.get(replica)
-        last_term = self._logs[replica].last_term()
+        end = self._logs[replica].end()
+        last_term = max(end, self._floors.get(replica, end))[0]
         return HardState(last_term) if last_term > state.term else state
 
     def durable(self) -> tuple[int, int]:
@@ -268,6 +313,7 @@ class Wal:
         if snapshot is not None:
             log.restart_after(snapshot)
         self._logs[replica] = log
+        self._note_end(log, in_ledger=True)
 
     def remove(self, replica: ReplicaId) -> None:
         """The replica's log and hard state are gone for good, its tombstone stays. Durable with the next `sync`.
@@ -279,6 +325,8 @@ class Wal:
         # In the reserve if need be: removing a replica is a way out of a full disk.
         self._tail.append(builder, reserve=0)
         self._logs.pop(replica).release()
+        del self._ends[replica]
+        self.set_floor(replica, None)
         self._removed.add(replica)
         self._hard_state.drop(replica)
 
@@ -295,6 +343,7 @@ class Wal:
         if parts and parts[0].builder.size > self._config.batch_bytes_max:
             parts = self._encode(batch, self._config.batch_bytes_max)
         if parts:
+            self._maybe_state_ends(parts[0].builder)
             self._tail.make_room([part.builder.padded_size() for part in parts], last_room=last_room)
             for part in parts:
                 self._append(part)
@@ -306,7 +355,9 @@ class Wal:
         """Make everything written durable: one fdatasync (one more where a segment was filled), then the hard state
         if any changed. When it returns, votes and acknowledgements may leave. An error does not return (`fatal`)."""
         self._tail.sync()
-        if self._hard_state.changed:
+        # The hard-state files name the newest segment, or its loss would look like the end of the log.
+        rolled = self.repairs and self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
+        if self._hard_state.changed or rolled:
             self._save_hard_state()
 
     def mark_synced(self, *, anyway: bool = False) -> None:
@@ -332,8 +383,106 @@ class Wal:
     def close(self) -> None:
         """Sync, vouch for it, and close the files. Nothing may be called afterwards."""
         self.mark_synced()
+        if self.repairs:
+            self._save_hard_state(closed=True)
         self._tail.close()
         self._hard_state.close()
+
+    # --- Damage -------------------------------------------------------------------------------------------------------
+
+    def enable_repair(self) -> None:
+        """From now on, and for ever, write what a recovery past damage needs. Releases before 0.3.0 cannot read that."""
+        if not self.repairs:
+            self.repairs = True
+            if self.pinned_by() is not None:
+                # Older entries do not name their predecessors, so salvage may fail to join them. Moved ones do.
+                self._condemned = self._tail.end >> OFFSET_BITS
+            self._hard_state.touch()
+            self.sync()
+
+    def floor(self, replica: ReplicaId) -> LogEnd | None:
+        """How far the replica's log may have reached before it was damaged."""
+        return self._floors.get(replica)
+
+    def set_floor(self, replica: ReplicaId, floor: LogEnd | None) -> None:
+        """Durable with the next `sync`. With the floor, the remnants go."""
+        if floor is None:
+            self._floors.pop(replica, None)
+            self._remnants.pop(replica, None)
+        else:
+            assert self.repairs, f"a floor for replica {replica} could not be saved"
+            self._floors[replica] = floor
+        if self.repairs:
+            self._hard_state.touch()
+
+    def remnants(self, replica: ReplicaId) -> list[ReplicaLog]:
+        """The sound entries that damage has parted from the replica's log."""
+        return self._remnants.get(replica, [])
+
+    def cut_at_damage(self, replica: ReplicaId) -> None:
+        """End the log before its `unreadable` entry, with a durable floor. No core may be running on it."""
+        log = self._logs[replica]
+        self.condemn_unreadable()
+        self.set_floor(replica, max(log.end(), self._floors.get(replica, log.end())))
+        self.sync()
+        self._remnants.setdefault(replica, []).append(self._cut(log))
+        self._note_end(log)
+        # No record says so, hence no replay may begin before this place.
+        self._condemned = self._tail.end >> OFFSET_BITS
+
+    def rejoin(self, replica: ReplicaId) -> None:
+        """Append the remnants that continue the log, durably, as far as there is room. No core may be running on it."""
+        log, remnants = self._logs[replica], self.remnants(replica)
+        if not remnants or log.end() >= self._floors[replica]:
+            return
+        offers = {replica: spans_in(remnants)}
+        with contextlib.suppress(StorageFull):
+            while (fetch := next_fetch(log.end(), [], offers, None)) is not None:
+                entries = read_span(remnants, fetch.span, MOVE_BYTES_MAX)
+                if not entries:
+                    break
+                self.write([ReplicaWrite(replica, entries)])
+        self._hard_state.touch()
+        self.sync()
+
+    def checks(self) -> list[SegmentCheck]:
+        """One for each segment that is not known to be damaged."""
+        return [
+            SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
+            for segment in tuple(self._tail.segments.values())
+            if segment.number > self._condemned
+        ]
+
+    def condemn(self, segment: int, damage: Damage) -> None:
+        """The segment is damaged, and is to be vacated. May be called beside a thread."""
+        if segment > self._condemned and segment in self._tail.segments:
+            self._condemned = segment
+            self.damage.append(damage)
+
+    def condemn_unreadable(self) -> None:
+        """`condemn` the segments in which reads have failed."""
+        if self.cache.read_failed:
+            unreadable = [log for log in self._pieces() if log.unreadable]
+            self.cache.read_failed = bool(unreadable)
+            for log in unreadable:
+                self.condemn(log.segment_of(log.unreadable), log.damage())
+
+    @property
+    def vacating(self) -> bool:
+        """Whether a condemned segment is still part of the log."""
+        return min(tuple(self._tail.segments)) <= self._condemned
+
+    def vacate(self) -> None:
+        """Move `MOVE_BYTES_MAX` out of the condemned segments; `collect` deletes them. A log that is `unreadable` has to wait."""
+        for remnants in self._remnants.values():
+            remnants.extend([self._cut(remnant) for remnant in remnants if remnant.unreadable])
+        if not self.wants_spare and self._tail.leave(self._condemned) and self._oldest_needed() <= self._condemned:
+            with contextlib.suppress(StorageFull):
+                self._move_out_of(self._oldest_needed())
+
+    def mend_hard_state(self) -> list[str]:
+        """See `HardStateFiles.mend`."""
+        return self._hard_state.mend()
 
     # --- Keeping house ------------------------------------------------------------------------------------------------
 
@@ -366,6 +515,8 @@ class Wal:
             # Without room it is tried again with the next call; `full` says so to those who ask.
             with contextlib.suppress(StorageFull):
                 self._renounce_before(needed)
+        if not self._floors:
+            self._tail.delete_kept()
 
     def loosen(self) -> None:
         """Write again what little holds the oldest segment, so that the next `collect` deletes it: `MOVE_BYTES_MAX` at once."""
@@ -388,43 +539,80 @@ class Wal:
 
     def _move_out_of(self, segment: int) -> None:
         """Write entries that lie in `segment` again, so that it can go with a later `collect`."""
-        part = _Part()
+        parts = [_Part()]
         budget = MOVE_BYTES_MAX
-        for replica in self.replicas():
-            log = self._logs[replica]
-            if log.oldest_segment() == segment and budget > 0:
+        for log in self._pieces():
+            if log.oldest_segment() == segment and budget > 0 and not log.unreadable:
                 lo, hi = log.run_in(segment)
-                entries = log.entries(lo, hi, budget)
-                part.changes.append((log, (entries, part.builder.entries(replica, entries, moved=True), True)))
+                try:
+                    entries = log.entries(lo, hi, budget)
+                except Corruption:
+                    continue  # it is `unreadable` now
+                remnant = log is not self._logs[log.replica]
+                for chunk in _chunks(entries, MOVED_BATCH_BYTES_MAX):
+                    if parts[-1].changes and parts[-1].builder.size + _size_of(chunk) > MOVED_BATCH_BYTES_MAX:
+                        parts.append(_Part())
+                    previous_term = log.term(Index(chunk[0].index - 1)) if self.repairs else None
+                    data_at = parts[-1].builder.entries(
+                        log.replica, chunk, moved=True, previous_term=previous_term, remnant=remnant
+                    )
+                    parts[-1].changes.append((log, (chunk, data_at, True)))
                 budget -= _size_of(entries)
-        if part.changes:
-            self._tail.make_room([part.builder.padded_size()])
-            self._append(part)
-            self.stats.moved_bytes += part.builder.size
+        for part in parts:
+            if part.changes:
+                self._maybe_state_ends(part.builder)
+                self._tail.make_room([part.builder.padded_size()])
+                self._append(part)
+                self.stats.moved_bytes += part.builder.size
 
     def _oldest_needed(self) -> int:
         """The oldest segment in which an entry lies; without entries, the current one."""
-        oldest = [found for log in self._logs.values() if (found := log.oldest_segment()) is not None]
+        oldest = [found for log in self._pieces() if (found := log.oldest_segment()) is not None]
         current = self._tail.current
         assert current is not None, "the log has not begun"
         return min(oldest, default=current.number)
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
+    def _pieces(self) -> list[ReplicaLog]:
+        """All logs and remnants."""
+        return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
+
+    def _cut(self, log: ReplicaLog) -> ReplicaLog:
+        """See `ReplicaLog.cut_at_damage`. The entries that it gives up may lie in several segments."""
+        self._tail.suspects.update(self._tail.segments)
+        return log.cut_at_damage()
+
+    def _note_end(self, log: ReplicaLog, *, in_ledger: bool = False) -> None:
+        """`in_ledger`: the log is new, or may have a term that no hard state brought. A lost tail must hide neither."""
+        self._ends[log.replica] = encode_end(log.replica, log.end())
+        if in_ledger and self.repairs:
+            self._hard_state.touch()
+
+    def _maybe_state_ends(self, builder: BatchBuilder) -> None:
+        self._bytes_since_ends += builder.size
+        if self.repairs and self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
+            builder.ends(self._ends.values())
+            self._bytes_since_ends = 0
+
     def _opening(self, previous_end: Position, number: int) -> BatchBuilder:
         """The first batch of segment `number`: the state of all logs, on which recovery may begin."""
         logs = [self._logs[replica] for replica in self.replicas()]
-        oldest = [found for log in logs if (found := log.oldest_segment()) is not None]
+        oldest = [found for log in self._pieces() if (found := log.oldest_segment()) is not None]
         builder = BatchBuilder()
         builder.opening(
             Opening(previous_end, min(oldest, default=number), [log.state() for log in logs], sorted(self._removed))
         )
+        if self.repairs:
+            builder.ends(self._ends.values())
         return builder
 
     def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_Part]:
         """The batches for these writes, none larger than `bytes_max` (but for a single large entry)."""
         part = _Part()
         parts = [part]
+        divided = bytes_max != UNDIVIDED
+        changed: set[ReplicaId] = set()
         for write in batch:
             log = self._logs.get(write.replica)
             if log is None:
@@ -438,12 +626,17 @@ class Wal:
                 )
                 part.builder.snapshot(log.replica, write.snapshot)
                 part.changes.append((log, write.snapshot))
+                changed.add(log.replica)
             if write.entries:
                 for entries in _chunks(write.entries, bytes_max):
-                    if part.changes and part.builder.size + _size_of(entries) > bytes_max:
+                    if divided and part.changes and part.builder.size + _size_of(entries) > bytes_max:
                         part = _Part()
                         parts.append(part)
-                    part.changes.append((log, (entries, part.builder.entries(log.replica, entries), False)))
+                    before = Index(entries[0].index - 1)
+                    link = _term_after(parts, log, before) if log.replica in changed else log.term(before)
+                    data_at = part.builder.entries(log.replica, entries, previous_term=link if self.repairs else None)
+                    part.changes.append((log, (entries, data_at, False)))
+                    changed.add(log.replica)
             if write.compact_to is not None and write.compact_to > log.start_index:
                 term = _term_of(log, write, batch)
                 part.builder.compact(log.replica, write.compact_to, term)
@@ -457,6 +650,7 @@ class Wal:
             match change:
                 case (entries, data_at, False):
                     log.append(entries, segment=segment, offset=offset + data_at)
+                    self._note_end(log)
                     self.stats.entries += len(entries)
                 case (entries, data_at, _):
                     lengths = [len(entry.data) for entry in entries]
@@ -465,15 +659,20 @@ class Wal:
                     log.compact(index, term)
                 case SnapshotMeta():
                     log.restart_after(change)
+                    self._note_end(log, in_ledger=True)
 
-    def _save_hard_state(self) -> None:
-        self._hard_state.save(self._tail.synced)
+    def _save_hard_state(self, *, closed: bool = False) -> None:
+        """Only right after a sync: the ledger must speak of the logs as they are at the watermark."""
+        shards = {replica: log.shard for replica, log in self._logs.items()}
+        ends = {replica: log.end() for replica, log in self._logs.items()}
+        ledger = Ledger(shards, ends, dict(self._floors), closed) if self.repairs else None
+        self._hard_state.save(self._tail.synced, ledger)
         self._tail.vouched = max(self._tail.vouched, self._tail.synced)
         self.stats.hard_state_saves += 1
 
 
 def _size_of(entries: Sequence[Entry]) -> int:
-    return sum(len(entry.data) for entry in entries) + len(entries) * ENTRY_BYTES
+    return data_bytes_of(entries) + len(entries) * ENTRY_BYTES
 
 
 def _chunks(entries: Sequence[Entry], bytes_max: int) -> list[Sequence[Entry]]:
@@ -490,6 +689,21 @@ def _chunks(entries: Sequence[Entry], bytes_max: int) -> list[Sequence[Entry]]:
         size += cost
     chunks.append(entries[start:])
     return chunks
+
+
+def _term_after(parts: list[_Part], log: ReplicaLog, index: Index) -> Term | None:
+    """The term at `index` once these parts are written."""
+    for part in reversed(parts):
+        for changed, change in reversed(part.changes):
+            if changed is log:
+                match change:
+                    case (entries, _, _) if entries[0].index <= index <= entries[-1].index:
+                        return entries[index - entries[0].index].term
+                    case SnapshotMeta():
+                        return change.term
+                    case _:
+                        pass
+    return log.term(index)
 
 
 def _term_of(log: ReplicaLog, write: ReplicaWrite, batch: Sequence[ReplicaWrite]) -> Term:

@@ -10,22 +10,26 @@ Rules of this file:
   a block that was written to (or copied from) another place fails;
 - `previous crc` and `sequence` chain the batches: one that is missing, stale or out of order cannot go unnoticed;
 - the first batch of a segment holds an `Opening` and nothing else. It repeats where its predecessor ended (the seal),
-  and states every replica's log as it was then, so that recovery may begin at any segment.
+  and states every replica's log as it was then, so that recovery may begin at any segment;
+- from the feature level `REPAIR` on, entries name the term of their predecessor, and `Ends` records repeat where all logs end.
+  With both, what lies behind a damaged batch can be used (`wal_salvage`).
 
-A change of the format needs a new `FORMAT_VERSION`; the place of magic, version and crc in the header stays for ever.
+A new kind of record needs a feature level, any other change a new `FORMAT_VERSION`;
+the place of magic, version and crc in the header stays for ever.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import NewType
+from typing import Final, NewType
 
 from crc32c import crc32c
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration, encode_configuration
-from raftcache.raft.messages import Entry, SnapshotMeta
+from raftcache.raft.mending import LogEnd
+from raftcache.raft.messages import Entry, SnapshotMeta, data_bytes_of
 from raftcache.storage.provenance import check_format, check_owner
 
 FORMAT_VERSION = 1
@@ -44,6 +48,11 @@ def position_of(segment: int, offset: int) -> Position:
     return Position(segment << OFFSET_BITS | offset)
 
 
+def place_of(position: Position) -> tuple[int, int]:
+    """The segment's number and the offset."""
+    return position >> OFFSET_BITS, position & ((1 << OFFSET_BITS) - 1)
+
+
 def describe_position(position: Position) -> str:
     """For messages to people."""
     return f"segment {position >> OFFSET_BITS}, offset {position & ((1 << OFFSET_BITS) - 1)}"
@@ -52,15 +61,34 @@ def describe_position(position: Position) -> str:
 # --- The segment's header -------------------------------------------------------------------------------------------
 
 SEGMENT_MAGIC = b"RAFTCWAL"
-_SEGMENT_HEADER = struct.Struct("<8sIIQQQ20x")  # magic, version, reserved, cluster, node, number
-_CRC = struct.Struct("<I")
-SEGMENT_HEADER_BYTES = _SEGMENT_HEADER.size + _CRC.size
+_SEGMENT_HEADER: Final = struct.Struct("<8sIIQQQ20x")  # magic, version, size at birth, cluster, node, number
+_CRC: Final = struct.Struct("<I")
+SEGMENT_HEADER_BYTES: Final = _SEGMENT_HEADER.size + _CRC.size
 assert SEGMENT_HEADER_BYTES == 64
 
 
-def encode_segment_header(cluster: ClusterId, node: NodeId, number: int) -> bytes:
-    fields = _SEGMENT_HEADER.pack(SEGMENT_MAGIC, FORMAT_VERSION, 0, cluster, node, number)
+def encode_segment_header(cluster: ClusterId, node: NodeId, number: int, size: int = 0) -> bytes:
+    fields = _SEGMENT_HEADER.pack(SEGMENT_MAGIC, FORMAT_VERSION, size, cluster, node, number)
     return fields + _CRC.pack(crc32c(fields))
+
+
+def owner_of_segment(header: bytes) -> tuple[ClusterId, NodeId] | None:
+    """None where the header is damaged."""
+    fields = header[: _SEGMENT_HEADER.size]
+    if not fields.startswith(SEGMENT_MAGIC) or header[len(fields) :] != _CRC.pack(crc32c(fields)):
+        return None
+    _, _, _, cluster, node, _ = _SEGMENT_HEADER.unpack(fields)
+    return ClusterId(cluster), NodeId(node)
+
+
+def size_at_birth(header: bytes) -> int:
+    """Of the file with this valid header. Releases before 0.3.0 write 0 there, and do not read it."""
+    return int(_SEGMENT_HEADER.unpack_from(header)[2])
+
+
+def claimed_number(header: bytes) -> int:
+    """Of the segment that begins so, if it is one."""
+    return int(_SEGMENT_HEADER.unpack_from(header)[5]) if len(header) == SEGMENT_HEADER_BYTES else 0
 
 
 def is_segment_header_valid(data: bytes, *, path: str, cluster: ClusterId, node: NodeId, number: int) -> bool:
@@ -86,17 +114,17 @@ def is_segment_header_valid(data: bytes, *, path: str, cluster: ClusterId, node:
 # --- Batches --------------------------------------------------------------------------------------------------------
 
 BATCH_MAGIC = 0x31424C57
-BATCH_MAGIC_BYTES = BATCH_MAGIC.to_bytes(4, "little")
-_BATCH_HEADER = struct.Struct("<IIIIQQ")
-BATCH_HEADER_BYTES = _BATCH_HEADER.size
+BATCH_MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
+_BATCH_HEADER: Final = struct.Struct("<IIIIQQ")
+BATCH_HEADER_BYTES: Final = _BATCH_HEADER.size
 assert BATCH_HEADER_BYTES == 32
 BATCH_ALIGNMENT = 8
 """Batches begin at multiples of it, which makes the search for batches behind a damaged one cheap and unambiguous."""
 
-_HEADER_SPACE = bytes(BATCH_HEADER_BYTES)
-_PADDING = tuple(bytes(count) for count in range(BATCH_ALIGNMENT))
-_SEED = struct.Struct("<QQ")
-_OFFSET = struct.Struct("<Q")
+_HEADER_SPACE: Final = bytes(BATCH_HEADER_BYTES)
+_PADDING: Final = tuple(bytes(count) for count in range(BATCH_ALIGNMENT))
+_SEED: Final = struct.Struct("<QQ")
+_OFFSET: Final = struct.Struct("<Q")
 
 
 def segment_seed(node: NodeId, number: int) -> int:
@@ -118,8 +146,13 @@ class BatchHeader:
     """Everything before this position was proven to be on the disk when this batch was written."""
 
 
-def read_batch(content: bytes, offset: int, seed: int) -> BatchHeader | None:
-    """The batch at `offset` of a segment's content, or None where there is no valid one."""
+def claimed_size(header: bytes) -> int:
+    """The bytes of the batch that begins so, if it is one."""
+    return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
+
+
+def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+    """The batch at `offset` of a segment's content from `base` on, or None where there is no valid one."""
     if offset + BATCH_HEADER_BYTES > len(content):
         return None
     crc, magic, length, previous_crc, sequence, synced_upto = _BATCH_HEADER.unpack_from(content, offset)
@@ -127,7 +160,7 @@ def read_batch(content: bytes, offset: int, seed: int) -> BatchHeader | None:
     if magic != BATCH_MAGIC or end > len(content) or length % BATCH_ALIGNMENT:
         return None
     with memoryview(content) as view:
-        if crc32c(view[offset + 4 : end], crc32c(_OFFSET.pack(offset), seed)) != crc:
+        if crc32c(view[offset + 4 : end], crc32c(_OFFSET.pack(base + offset), seed)) != crc:
             return None
     return BatchHeader(offset, end, crc, previous_crc, sequence, Position(synced_upto))
 
@@ -135,22 +168,28 @@ def read_batch(content: bytes, offset: int, seed: int) -> BatchHeader | None:
 # --- Records --------------------------------------------------------------------------------------------------------
 
 _END, _ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE = range(9)
+_LINKED, _LINKED_MOVED, _REMNANT, _ENDS = range(9, 13)
 
-_ENTRIES_HEADER = struct.Struct("<BQQII")  # kind, replica, first index, count, bytes of data
-_ENTRY = struct.Struct("<QBI")  # term, kind, length
-_SNAPSHOT_HEADER = struct.Struct("<BQQQI")  # kind, replica, index, term, length of the configuration
-_COMPACT_RECORD = struct.Struct("<BQQQ")  # kind, replica, index, term
-_CREATE_RECORD = struct.Struct("<BQQ")  # kind, replica, shard
-_REMOVE_RECORD = struct.Struct("<BQ")  # kind, replica
-_OPENING_HEADER = struct.Struct("<BQQII")  # kind, previous end, first segment, replicas, removed replicas
-_RENOUNCE_RECORD = struct.Struct("<BQ")  # kind, first segment
-_LOG_STATE = struct.Struct(
+_ENTRIES_HEADER: Final = struct.Struct("<BQQII")  # kind, replica, first index, count, bytes of data
+_LINKED_HEADER: Final = struct.Struct("<BQQIIQ")  # the same, and the term of the entry before the first
+_ENDS_HEADER: Final = struct.Struct("<BI")  # kind, replicas
+_LOG_END: Final = struct.Struct("<QQQ")  # replica, term, index
+_ENTRY: Final = struct.Struct("<QBI")  # term, kind, length
+_SNAPSHOT_HEADER: Final = struct.Struct("<BQQQI")  # kind, replica, index, term, length of the configuration
+_COMPACT_RECORD: Final = struct.Struct("<BQQQ")  # kind, replica, index, term
+_CREATE_RECORD: Final = struct.Struct("<BQQ")  # kind, replica, shard
+_REMOVE_RECORD: Final = struct.Struct("<BQ")  # kind, replica
+_OPENING_HEADER: Final = struct.Struct("<BQQII")  # kind, previous end, first segment, replicas, removed replicas
+_RENOUNCE_RECORD: Final = struct.Struct("<BQ")  # kind, first segment
+_LOG_STATE: Final = struct.Struct(
     "<QQQQQQQI"
 )  # replica, shard, start index, start term, last index, snapshot index and term, length
-_REPLICA = struct.Struct("<Q")
+_REPLICA: Final = struct.Struct("<Q")
 
-ENTRY_BYTES = _ENTRY.size
+ENTRY_BYTES: Final = _ENTRY.size
 """What an entry costs in the log beside its data."""
+END_BYTES: Final = _LOG_END.size
+"""What a log costs in an `Ends` record."""
 
 
 @dataclass(slots=True)
@@ -170,6 +209,10 @@ class Entries:
     """crc32c of each entry's data."""
     offset: int
     """Of the first entry's data, in the segment's file; the others follow without gaps."""
+    previous_term: Term | None = None
+    """Of the entry before the first, where the record says it."""
+    remnant: bool = False
+    """Moved entries that are not in the log: they lie behind a gap."""
 
 
 @dataclass(slots=True)
@@ -236,7 +279,23 @@ class Renounce:
     first_segment: int
 
 
-Record = Entries | Snapshot | Compact | Create | Remove | Opening | Renounce
+@dataclass(slots=True)
+class Ends:
+    """All replicas of the node, and where each log ended *before* this batch."""
+
+    encoded: bytes
+    """A start holds all records in memory, and only salvage reads these."""
+
+    def decoded(self) -> dict[ReplicaId, LogEnd]:
+        return {each[0]: (each[1], each[2]) for each in _LOG_END.iter_unpack(self.encoded)}
+
+
+Record = Entries | Snapshot | Compact | Create | Remove | Opening | Renounce | Ends
+
+
+def encode_end(replica: ReplicaId, end: LogEnd) -> bytes:
+    """One log's part of an `Ends` record."""
+    return _LOG_END.pack(replica, end[0], end[1])
 
 
 class BatchBuilder:
@@ -249,16 +308,30 @@ class BatchBuilder:
         self.size = BATCH_HEADER_BYTES
         """Bytes of the whole batch so far, without padding."""
 
-    def entries(self, replica: ReplicaId, entries: Sequence[Entry], *, moved: bool = False) -> int:
+    def entries(
+        self,
+        replica: ReplicaId,
+        entries: Sequence[Entry],
+        *,
+        moved: bool = False,
+        previous_term: Term | None = None,
+        remnant: bool = False,
+    ) -> int:
         """Returns where the first entry's data will lie, relative to the batch."""
-        heads = b"".join([_ENTRY.pack(entry.term, entry.kind, len(entry.data)) for entry in entries])
-        data = [entry.data for entry in entries]
-        data_bytes = sum(map(len, data))
-        kind = _MOVED if moved else _ENTRIES
-        self._pieces += (_ENTRIES_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes), heads, *data)
-        start = self.size + _ENTRIES_HEADER.size + len(heads)
-        self.size = start + data_bytes
-        return start
+        data_bytes = data_bytes_of(entries)
+        if previous_term is None:
+            header = _ENTRIES_HEADER.pack(
+                _MOVED if moved else _ENTRIES, replica, entries[0].index, len(entries), data_bytes
+            )
+        else:
+            kind = _REMNANT if remnant else _LINKED_MOVED if moved else _LINKED
+            header = _LINKED_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes, previous_term)
+        self._add(header)
+        for entry in entries:
+            self._add(_ENTRY.pack(entry.term, entry.kind, len(entry.data)))
+        for entry in entries:
+            self._add(entry.data)
+        return self.size - data_bytes
 
     def snapshot(self, replica: ReplicaId, meta: SnapshotMeta) -> None:
         configuration = encode_configuration(meta.configuration)
@@ -276,6 +349,10 @@ class BatchBuilder:
 
     def renounce(self, first_segment: int) -> None:
         self._add(_RENOUNCE_RECORD.pack(_RENOUNCE, first_segment))
+
+    def ends(self, encoded: Collection[bytes]) -> None:
+        """`encoded`: by `encode_end`."""
+        self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
     def opening(self, opening: Opening) -> None:
         logs, removed = opening.logs, opening.removed
@@ -309,8 +386,7 @@ class BatchBuilder:
         _BATCH_HEADER.pack_into(
             framed, 0, 0, BATCH_MAGIC, length - BATCH_HEADER_BYTES, previous_crc, sequence, synced_upto
         )
-        with memoryview(framed) as view:
-            crc = crc32c(view[4:], crc32c(_OFFSET.pack(offset), seed))
+        crc = crc32c(memoryview(framed)[4:], crc32c(_OFFSET.pack(offset), seed))
         _CRC.pack_into(framed, 0, crc)
         return framed, crc
 
@@ -337,8 +413,8 @@ def decode_records(content: bytes, batch: BatchHeader, path: str) -> list[Record
 def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
     kind = content[at]
     match kind:
-        case 1 | 2:
-            return _decode_entries(content, at, moved=kind == _MOVED)
+        case 1 | 2 | 9 | 10 | 11:
+            return _decode_entries(content, at)
         case 3:
             _, replica, index, term, length = _SNAPSHOT_HEADER.unpack_from(content, at)
             at += _SNAPSHOT_HEADER.size
@@ -358,13 +434,18 @@ def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
         case 8:
             _, first_segment = _RENOUNCE_RECORD.unpack_from(content, at)
             return Renounce(first_segment), at + _RENOUNCE_RECORD.size
+        case 12:
+            start = at + _ENDS_HEADER.size
+            end = start + _ENDS_HEADER.unpack_from(content, at)[1] * END_BYTES
+            return Ends(content[start:end]), end
         case _:
             raise ValueError(f"record kind {kind} is unknown")
 
 
-def _decode_entries(content: bytes, at: int, *, moved: bool) -> tuple[Entries, int]:
-    _, replica, first_index, count, data_bytes = _ENTRIES_HEADER.unpack_from(content, at)
-    heads_at = at + _ENTRIES_HEADER.size
+def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
+    header = _LINKED_HEADER if content[at] >= _LINKED else _ENTRIES_HEADER
+    kind, replica, first_index, count, data_bytes, *link = header.unpack_from(content, at)
+    heads_at = at + header.size
     data_at = heads_at + count * _ENTRY.size
     heads = list(_ENTRY.iter_unpack(content[heads_at:data_at]))
     lengths = [head[2] for head in heads]
@@ -378,12 +459,14 @@ def _decode_entries(content: bytes, at: int, *, moved: bool) -> tuple[Entries, i
     entries = Entries(
         replica=ReplicaId(replica),
         first_index=Index(first_index),
-        moved=moved,
+        moved=kind not in (_ENTRIES, _LINKED),
         terms=[head[0] for head in heads],
         kinds=[head[1] for head in heads],
         lengths=lengths,
         crcs=crcs,
         offset=data_at,
+        previous_term=Term(link[0]) if link else None,
+        remnant=kind == _REMNANT,
     )
     return entries, start
 

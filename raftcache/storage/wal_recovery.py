@@ -5,7 +5,7 @@ batch stands (the *break*) and then decides, by one number, what the break is. T
 highest position of which any valid batch (before or behind the break) or the hard-state files say "synced up to here".
 
     break at or past the watermark      a torn tail: nobody was ever promised those bytes; the log ends at the break
-    break before the watermark          damage to what was synced: `Corruption`. Never cut silently, never skipped
+    break before the watermark          damage to what was synced: `Corruption`, and `wal_salvage` takes over
 
 "A bad batch with a valid one behind it is damage" would be wrong: pages of un-synced batches reach the disk in any
 order. And a valid batch that was never synced may stay: it may become durable late, like a delayed write.
@@ -33,9 +33,10 @@ from typing import NoReturn, assert_never
 
 from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, NodeId, ReplicaId
+from raftcache.raft.mending import LogEnd
 from raftcache.storage.disk import Disk
 from raftcache.storage.replica_log import NOWHERE, RecentEntries, ReplicaLog
-from raftcache.storage.segment import Segment, open_segment, segment_numbers, segment_path, unfinished_segments
+from raftcache.storage.segment import Damage, Segment, open_segment, segment_numbers, segment_path, unfinished_segments
 from raftcache.storage.wal_format import (
     BATCH_ALIGNMENT,
     BATCH_MAGIC_BYTES,
@@ -45,6 +46,7 @@ from raftcache.storage.wal_format import (
     BatchHeader,
     Compact,
     Create,
+    Ends,
     Entries,
     Opening,
     Position,
@@ -52,15 +54,21 @@ from raftcache.storage.wal_format import (
     Remove,
     Renounce,
     Snapshot,
+    claimed_number,
     decode_records,
     describe_position,
     is_segment_header_valid,
     position_of,
     read_batch,
+    segment_seed,
+    size_at_birth,
 )
 
 _MAGIC_OFFSET = 4
 """Of the magic within a batch."""
+
+PAGE_BYTES = 4096
+"""What the kernel reads, or fails to read, at once."""
 
 ADVICE = (
     "This node refuses to start rather than forget what it acknowledged. If the disk is sound and an intact copy of the "
@@ -70,7 +78,7 @@ ADVICE = (
 
 
 @dataclass(slots=True)
-class _Scanned:
+class Scanned:
     """One segment file, read once."""
 
     segment: Segment
@@ -79,6 +87,10 @@ class _Scanned:
     """By offset; every batch whose checksum is right, also those behind a bad one."""
     blank: bool
     """Nothing but zeros after the header: allocated ahead, never used."""
+    whole: bool
+    """The file is as long as at its birth, and all of it can be read."""
+    strays: list[Entries]
+    """The entries of another segment, if this file is that segment under a wrong name."""
 
     @property
     def opening(self) -> tuple[Opening, BatchHeader] | None:
@@ -86,6 +98,14 @@ class _Scanned:
         if found is None or not found[1] or not isinstance(found[1][0], Opening):
             return None
         return found[1][0], found[0]
+
+    def has_unlinked_entries(self) -> bool:
+        """Whether its first entries were written below the feature level `REPAIR`."""
+        for _, records in self.batches.values():
+            for record in records:
+                if isinstance(record, Entries):
+                    return record.previous_term is None
+        return False
 
 
 @dataclass(slots=True)
@@ -106,33 +126,41 @@ class Recovered:
     sequence: int = 0
     number_max: int = 0
     """The highest segment number in use, dead ones included."""
+    salvaged: bool = False
+    """The segments could not simply be replayed. Only then is there any of the following."""
+    damage: list[Damage] = field(default_factory=list)
+    suspects: set[int] = field(default_factory=set)
+    """The segments that may hold more than could be read."""
+    floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
+    """How far the logs that have lost entries may have reached."""
+    remnants: dict[ReplicaId, list[ReplicaLog]] = field(default_factory=dict)
+    """Their sound entries behind the gaps."""
+    tail_lost: bool = False
+    """The log may have gone on beyond `end`."""
 
 
-def recover(
-    disk: Disk,
-    directory: str,
-    *,
-    cluster: ClusterId,
-    node: NodeId,
-    watermark: Position,
-    cache: RecentEntries,
-    fatal: Callable[[str], NoReturn],
-) -> Recovered:
-    """Read all segments. `watermark` is what the hard-state files know. Changes nothing but leftovers of creation.
+def durable_segments(disk: Disk, directory: str, *, node: NodeId, fatal: Callable[[str], NoReturn]) -> list[Segment]:
+    """All segments, open and synced. Deletes leftovers of creation."""
+    for path in unfinished_segments(disk, directory):
+        disk.unlink(path)
+    segments = [open_segment(disk, directory, number, node=node) for number in segment_numbers(disk, directory)]
+    for segment in segments:
+        try:
+            segment.file.fdatasync()
+        except OSError as error:
+            fatal(f"{segment.path}: fdatasync before recovery: {error}")
+    return segments
+
+
+def recover(scanned: dict[int, Scanned], directory: str, *, watermark: Position, cache: RecentEntries) -> Recovered:
+    """Replay all segments. `watermark` is what the hard-state files know.
 
     Raises:
         Corruption: what was proven synced is damaged or missing; names file and offset, what is lost, what to do.
-        IdentityMismatch, UnsupportedVersion: a segment is another node's, or a newer release's.
     """
-    for path in unfinished_segments(disk, directory):
-        disk.unlink(path)
-    scanned: dict[int, _Scanned] = {}
-    for number in segment_numbers(disk, directory):
-        scanned[number] = _scan(disk, directory, number, cluster=cluster, node=node, fatal=fatal)
-        for batch, _ in scanned[number].batches.values():
-            watermark = max(watermark, batch.synced_upto)
+    watermark = proven_watermark(scanned, watermark)
     recovered = Recovered(number_max=max(scanned, default=0))
-    first = _first_segment(scanned, watermark)
+    first = first_segment(scanned, watermark)
     replay = _Replay(recovered, directory, cache)
     stop = replay.run(scanned, first)
     _require(scanned, stop, watermark, directory, recovered)
@@ -140,39 +168,47 @@ def recover(
     for number, found in scanned.items():
         if number in recovered.segments:
             continue
-        if found.blank and found.header_valid and number == recovered.number_max and number > stop >> OFFSET_BITS:
+        unused = found.blank and found.header_valid and found.whole
+        if unused and number == recovered.number_max and number > stop >> OFFSET_BITS:
             recovered.spare = found.segment
         else:
             recovered.dead.append(found.segment)
     return recovered
 
 
-def _scan(
-    disk: Disk,
-    directory: str,
-    number: int,
-    *,
-    cluster: ClusterId,
-    node: NodeId,
-    fatal: Callable[[str], NoReturn],
-) -> _Scanned:
-    path = segment_path(directory, number)
-    segment = open_segment(disk, directory, number, node=node)
-    try:
-        segment.file.fdatasync()
-    except OSError as error:
-        fatal(f"{path}: fdatasync before recovery: {error}")
+def scan(segment: Segment, *, cluster: ClusterId, node: NodeId, tolerant: bool) -> Scanned:
+    """Read one segment from the disk.
+
+    Raises:
+        Corruption: the disk cannot read it. If `tolerant`, such pages count as damaged instead.
+        IdentityMismatch, UnsupportedVersion: it is another node's, or a newer release's.
+    """
+    path, number, readable = segment.path, segment.number, True
     try:
         segment.file.drop_cache()
         content = segment.file.pread(segment.size, 0)
     except OSError as error:
-        raise _unreadable(path, error) from error
+        if error.errno != errno.EIO:
+            raise
+        if not tolerant:
+            raise Corruption(f"{path} cannot be read: {error.strerror}. {ADVICE}", metadata={"file": path}) from error
+        pages = [_read_page(segment, start) for start in range(0, segment.size, PAGE_BYTES)]
+        content, readable = b"".join([page or b"\xff" * PAGE_BYTES for page in pages]), all(pages)
     header = content[:SEGMENT_HEADER_BYTES]
     valid = is_segment_header_valid(header, path=path, cluster=cluster, node=node, number=number)
+    batches = _batches_in(content, segment.seed, path)
+    misnamed = {} if valid or batches else _batches_in(content, segment_seed(node, claimed_number(header)), path)
+    strays = [record for _, records in misnamed.values() for record in records if isinstance(record, Entries)]
+    blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
+    whole = readable and (not valid or segment.size >= size_at_birth(header))
+    return Scanned(segment, valid, batches, blank, whole, strays)
+
+
+def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[BatchHeader, list[Record]]]:
     batches: dict[int, tuple[BatchHeader, list[Record]]] = {}
     offset = SEGMENT_HEADER_BYTES
     while offset < len(content):
-        batch = read_batch(content, offset, segment.seed)
+        batch = read_batch(content, offset, seed)
         if batch is not None:
             batches[offset] = batch, decode_records(content, batch, path)
             offset = batch.end
@@ -184,17 +220,22 @@ def _scan(
         if place < 0:
             break
         offset = place - _MAGIC_OFFSET
-    blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
-    return _Scanned(segment, valid, batches, blank)
+    return batches
 
 
-def _unreadable(path: str, error: OSError) -> Corruption | OSError:
-    if error.errno != errno.EIO:
-        return error
-    return Corruption(f"{path} cannot be read: {error.strerror}. {ADVICE}", metadata={"file": path})
+def _read_page(segment: Segment, offset: int) -> bytes:
+    try:
+        return segment.file.pread(PAGE_BYTES, offset)
+    except OSError:
+        return b""
 
 
-def _first_segment(scanned: dict[int, _Scanned], watermark: Position) -> int:
+def proven_watermark(scanned: dict[int, Scanned], watermark: Position) -> Position:
+    """The highest of this watermark and those in the batches."""
+    return max([watermark, *[batch.synced_upto for found in scanned.values() for batch, _ in found.batches.values()]])
+
+
+def first_segment(scanned: dict[int, Scanned], watermark: Position) -> int:
     """Where the log begins: what the newest proven statement says, or else at the oldest file."""
     proven = [
         record.first_segment
@@ -204,11 +245,13 @@ def _first_segment(scanned: dict[int, _Scanned], watermark: Position) -> int:
         for record in records
         if isinstance(record, Opening | Renounce)
     ]
-    return max(proven, default=min(scanned, default=0))
+    oldest = min(scanned, default=0)
+    # Never past the watermark: a spare that is left alone would pass for an empty log.
+    return max(proven, default=min(oldest, watermark >> OFFSET_BITS) if watermark else oldest)
 
 
 def _require(
-    scanned: dict[int, _Scanned], stop: Position, watermark: Position, directory: str, recovered: Recovered
+    scanned: dict[int, Scanned], stop: Position, watermark: Position, directory: str, recovered: Recovered
 ) -> None:
     """The decision of this file: is the break a torn tail, or damage?"""
     if stop < watermark:
@@ -253,7 +296,7 @@ class _Replay:
         self._cache = cache
         self._path = ""
 
-    def run(self, scanned: dict[int, _Scanned], first: int) -> Position:
+    def run(self, scanned: dict[int, Scanned], first: int) -> Position:
         """Follow the log from the `Opening` of segment `first` to the break, and return where that is."""
         recovered = self._recovered
         claims: dict[Position, int] = {}
@@ -287,7 +330,7 @@ class _Replay:
                         f"{self._path}, offset {offset}: the log contradicts itself ({error}). {ADVICE}",
                         metadata={"file": self._path, "offset": str(offset)},
                     ) from error
-            offset = batch[0].end
+            offset = current.segment.used = batch[0].end
             recovered.last_crc, recovered.sequence = batch[0].crc, batch[0].sequence
         recovered.end = position_of(number, offset)
         return recovered.end
@@ -299,7 +342,8 @@ class _Replay:
         logs = self._recovered.logs
         match record:
             case Entries():
-                self._entries(record, segment)
+                if not record.remnant:
+                    self._entries(record, segment)
             case Compact():
                 logs[record.replica].compact(record.index, record.term)
             case Snapshot():
@@ -312,8 +356,8 @@ class _Replay:
                 self._recovered.removed.add(record.replica)
             case Opening():
                 self._open(record)
-            case Renounce():
-                pass  # see `_first_segment`
+            case Renounce() | Ends():
+                pass  # see `first_segment` and `wal_salvage`
             case _:
                 assert_never(record)
 

@@ -383,7 +383,7 @@ class Accepted:
                 connection.abort(Unavailable("a connection did not introduce itself"))
             return
         connection.silent_rounds += 1
-        if connection.reading_paused:
+        if connection.reading_paused and self._stream is None:
             # We do not read, so its silence says nothing; whether it takes our answers does.
             if self._outbox.call_bytes_waiting <= self._answer_bytes_max // 2:
                 connection.resume_reading()

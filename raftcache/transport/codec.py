@@ -16,7 +16,7 @@ Rules of this file:
 """
 
 import struct
-from typing import assert_never
+from typing import Final, assert_never
 
 from raftcache.errors import Corruption, ProtocolError, UnsupportedVersion
 from raftcache.ids import Index, ShardId, Term
@@ -44,48 +44,48 @@ SECTION_VERSION = 1
 Payload = bytes | memoryview
 """What is decoded. Of a view, only what outlives the call is copied: the data of entries."""
 
-_HEAD = struct.Struct("<BIII")
-SECTION_HEAD_BYTES = _HEAD.size
+_HEAD: Final = struct.Struct("<BIII")
+SECTION_HEAD_BYTES: Final = _HEAD.size
 
-_HEARTBEAT = struct.Struct("<IQQQQQB")
+_HEARTBEAT: Final = struct.Struct("<IQQQQQB")
 """shard, to, from, term, commit, read position, level."""
-_HEARTBEAT_REPLY = struct.Struct("<IQQQQ")
+_HEARTBEAT_REPLY: Final = struct.Struct("<IQQQQ")
 """shard, to, from, term, read position."""
-HEARTBEAT_BYTES = _HEARTBEAT.size
-HEARTBEAT_REPLY_BYTES = _HEARTBEAT_REPLY.size
+HEARTBEAT_BYTES: Final = _HEARTBEAT.size
+HEARTBEAT_REPLY_BYTES: Final = _HEARTBEAT_REPLY.size
 
 # The kinds are part of the wire format. Heartbeats and their replies have no kind: they have sections of their own.
-_KIND_APPEND = 1
-_KIND_APPEND_REPLY = 2
-_KIND_REQUEST_VOTE = 3
-_KIND_VOTE_REPLY = 4
-_KIND_INSTALL_SNAPSHOT = 5
-_KIND_TIMEOUT_NOW = 6
-_KIND_READ_INDEX_REQUEST = 7
-_KIND_READ_INDEX_REPLY = 8
-_KIND_SNAPSHOT_REQUEST = 9
+_KIND_APPEND: Final = 1
+_KIND_APPEND_REPLY: Final = 2
+_KIND_REQUEST_VOTE: Final = 3
+_KIND_VOTE_REPLY: Final = 4
+_KIND_INSTALL_SNAPSHOT: Final = 5
+_KIND_TIMEOUT_NOW: Final = 6
+_KIND_READ_INDEX_REQUEST: Final = 7
+_KIND_READ_INDEX_REPLY: Final = 8
+_KIND_SNAPSHOT_REQUEST: Final = 9
 
-_APPEND = struct.Struct("<BIQQQQQQI")
+_APPEND: Final = struct.Struct("<BIQQQQQQI")
 """kind, shard, to, from, term, previous index, previous term, commit, number of entries."""
-_ENTRY = struct.Struct("<QBI")
+_ENTRY: Final = struct.Struct("<QBI")
 """term, kind, length of the data."""
-_APPEND_REPLY = struct.Struct("<BIQQQQBQQ")
+_APPEND_REPLY: Final = struct.Struct("<BIQQQQBQQ")
 """..., index, rejected, hint index, hint term."""
-_REQUEST_VOTE = struct.Struct("<BIQQQQQB")
+_REQUEST_VOTE: Final = struct.Struct("<BIQQQQQB")
 """..., last index, last term, flags (1 = pre, 2 = transfer)."""
-_VOTE_REPLY = struct.Struct("<BIQQQB")
+_VOTE_REPLY: Final = struct.Struct("<BIQQQB")
 """..., flags (1 = granted, 2 = pre)."""
-_INSTALL_SNAPSHOT = struct.Struct("<BIQQQQQI")
+_INSTALL_SNAPSHOT: Final = struct.Struct("<BIQQQQQI")
 """..., index, term of the snapshot, length of the configuration."""
-_TIMEOUT_NOW = struct.Struct("<BIQQQ")
-_READ_INDEX_REQUEST = struct.Struct("<BIQQQQ")
+_TIMEOUT_NOW: Final = struct.Struct("<BIQQQ")
+_READ_INDEX_REQUEST: Final = struct.Struct("<BIQQQQ")
 """..., context."""
-_READ_INDEX_REPLY = struct.Struct("<BIQQQQQ")
+_READ_INDEX_REPLY: Final = struct.Struct("<BIQQQQQ")
 """..., context, index."""
-_SNAPSHOT_REQUEST = struct.Struct("<BIQQQQ")
+_SNAPSHOT_REQUEST: Final = struct.Struct("<BIQQQQ")
 """..., least index."""
 
-_ENTRY_KINDS = (EntryKind.COMMANDS, EntryKind.CONFIGURATION, EntryKind.EMPTY)
+_ENTRY_KINDS: Final = (EntryKind.COMMANDS, EntryKind.CONFIGURATION, EntryKind.EMPTY)
 assert all(kind == number for number, kind in enumerate(_ENTRY_KINDS))
 assert len(_ENTRY_KINDS) == len(EntryKind)
 
@@ -149,11 +149,10 @@ def _encode_append(shard: ShardId, m: Append, out: list[bytes]) -> int:
         _APPEND.pack(_KIND_APPEND, shard, m.to, m.from_, m.term, m.previous_index, m.previous_term, m.commit, count)
     )
     size = _APPEND.size + _ENTRY.size * count
-    pack, append = _ENTRY.pack, out.append
     for entry in entries:
         data = entry.data
-        append(pack(entry.term, entry.kind, len(data)))
-        append(data)
+        out.append(_ENTRY.pack(entry.term, entry.kind, len(data)))
+        out.append(data)
         size += len(data)
     return size
 
@@ -271,16 +270,16 @@ def _decode_append(payload: Payload, position: int) -> tuple[ShardId, Append, in
     _, shard, to, from_, term, previous_index, previous_term, commit, count = _APPEND.unpack_from(payload, position)
     position += _APPEND.size
     entries: list[Entry] = []
-    append, unpack, size, length = entries.append, _ENTRY.unpack_from, _ENTRY.size, len(payload)
+    size, length = _ENTRY.size, len(payload)
     index = previous_index
     for _ in range(count):
-        entry_term, kind, data_bytes = unpack(payload, position)
+        entry_term, kind, data_bytes = _ENTRY.unpack_from(payload, position)
         start = position + size
         position = start + data_bytes
         if position > length:
             raise ProtocolError(f"an entry of {data_bytes} bytes ends at byte {position} of {length}")
         index += 1
-        append(Entry(entry_term, index, _ENTRY_KINDS[kind], bytes(payload[start:position])))
+        entries.append(Entry(entry_term, index, _ENTRY_KINDS[kind], bytes(payload[start:position])))
     return shard, Append(to, from_, term, previous_index, previous_term, commit, entries), position
 
 

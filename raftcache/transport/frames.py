@@ -15,18 +15,19 @@ Rules of this file:
 
 import struct
 from enum import IntEnum
+from typing import Final
 
 from crc32c import crc32c
 
 from raftcache.errors import ProtocolError, UnsupportedVersion
 
-MAGIC = 0xC5
+MAGIC: Final = 0xC5
 FRAME_VERSION = 1
 
-_HEADER = struct.Struct("<IBBBBI")
-_CHECKSUM = struct.Struct("<I")
-HEADER_BYTES = _HEADER.size
-_BLANK_HEADER = bytes(HEADER_BYTES)
+_HEADER: Final = struct.Struct("<IBBBBI")
+_CHECKSUM: Final = struct.Struct("<I")
+HEADER_BYTES: Final = _HEADER.size
+_BLANK_HEADER: Final = bytes(HEADER_BYTES)
 
 FRAME_BYTES_MAX = 128 << 20
 """The hard cap of a payload: the most that `limits.frame_bytes_max` may be set to. A connection allows what is configured
@@ -89,12 +90,10 @@ class FrameWriter:
         """The bytes to write. The caller must not change them afterwards: a transport may hold on to them."""
         data = bytearray().join(self._buffers)
         assert len(data) == self.size, f"frames announced {self.size} bytes and have {len(data)}"
-        with memoryview(data) as view:
-            for offset, kind, payload_bytes in self._frames:
-                _HEADER.pack_into(data, offset, 0, MAGIC, FRAME_VERSION, kind, 0, payload_bytes)
-                end = offset + HEADER_BYTES + payload_bytes
-                with view[offset + 4 : end] as covered:
-                    _CHECKSUM.pack_into(data, offset, crc32c(covered))
+        view = memoryview(data)
+        for offset, kind, payload_bytes in self._frames:
+            _HEADER.pack_into(data, offset, 0, MAGIC, FRAME_VERSION, kind, 0, payload_bytes)
+            _CHECKSUM.pack_into(data, offset, crc32c(view[offset + 4 : offset + HEADER_BYTES + payload_bytes]))
         return data
 
 

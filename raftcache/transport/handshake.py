@@ -228,9 +228,9 @@ def copy_found(node: NodeId, by: NodeId) -> str:
     """What an operator reads on a node that runs on a copy of its directory."""
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
-        "it promised since is not here. It must not vote or store under that name, and does not start again. Start a node on an "
-        "empty directory and let it take over: `raftcache node join` its peer address, `raftcache shard replicas move` for each "
-        f"shard of node {node}, then `raftcache node remove {node}`. If it is node {by} that was started on a copy, or if more than one "
+        "it promised since is not here. It must not vote or store under that name. At feature level 3 or later, start it again: it "
+        "sets its data aside and becomes a new node. Below, start a node on an empty directory (docs/operating/node-lost.md). "
+        f"If it is node {by} that was started on a copy, or if more than one "
         "node ends like this: delete nothing, stop that copy, and read docs/operating/data-directories.md"
     )
 

@@ -90,6 +90,8 @@ class Link:
         self.state = LinkState.IDLE
         self.bootstrap_only = False
         """The handshake found that the two nodes are not (yet) in one cluster."""
+        self.displaced = False
+        """The last dial found another node at the address."""
         self.round_trip_ns = 0
         """Smoothed over the last eight pings or so; 0 = not known yet."""
         self.error = ""
@@ -278,6 +280,10 @@ class Link:
                     await loop.create_connection(
                         lambda: connection, sock=connected, ssl=tls, server_hostname=server_hostname
                     )
+                # Not earlier: uvloop closes the socket of a cancelled `create_connection` without telling its protocol, and a
+                # link that was up by then would write to it.
+                purpose = Purpose.LINK if self.node != ANY_NODE else Purpose.ERRAND
+                connection.write_frame(FrameType.HELLO, encode_hello(local.hello(self.node, purpose)))
                 await greeted
         except TimeoutError:
             self._dial_failed(connection, Unavailable(f"no answer within {local.settings.dial_timeout_ms} ms"))
@@ -299,9 +305,11 @@ class Link:
         connection.abort(None)
         self._connection = None
         self.traffic.dial_failures += 1
+        self.displaced = isinstance(error, IdentityMismatch) and error.metadata.get("refused") == Refused.TARGET.name
         self.error = reason_of(error)
         # Once for each reason: after a lost connection it is refused first, and perhaps somebody else answers later.
-        if self.error != self._reported and not self._closed:
+        # An errand's caller gets the reason instead. Each retry has a new link, so one mistyped address would flood the events.
+        if self.error != self._reported and not self._closed and self.node != ANY_NODE:
             self._reported = self.error
             address = "unknown" if self._dialed is None else format_address(self._dialed)
             self._local.report("peer_unreachable", peer=self.node, address=address, error=self.error)
@@ -337,8 +345,7 @@ class Link:
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
     def on_made(self, connection: Connection) -> None:
-        purpose = Purpose.LINK if self.node != ANY_NODE else Purpose.ERRAND
-        connection.write_frame(FrameType.HELLO, encode_hello(self._local.hello(self.node, purpose)))
+        """`_dial` greets."""
 
     def on_frame(self, connection: Connection, kind: FrameType, payload: memoryview) -> None:
         if self.state is LinkState.DIALING:
@@ -398,6 +405,7 @@ class Link:
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         self.state = LinkState.UP
+        self.displaced = False
         self.error = ""
         self._reported = ""
         self._failures = 0

@@ -73,8 +73,8 @@ class PeerSettings:
     """Connections accepted at once: links, snapshots and errands of some tens of nodes."""
     snapshots_in_max: int = 2
     snapshots_out_max: int = 2
-    snapshot_bytes_per_second_max: int = 64 << 20
-    """Half of 1 Gbit/s: the other half is for what clients wait for. 0: no limit."""
+    snapshot_bytes_per_second_max: int = 256 << 20
+    """Of each snapshot; `raft.snapshot_bytes_per_second`. 0: no limit."""
     snapshot_stall_ms: int = 30_000
     """A receiver that takes nothing for so long has a disk that will not take more."""
     snapshot_verify_ms: int = 600_000

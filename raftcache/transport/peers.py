@@ -31,7 +31,7 @@ from raftcache.transport.local_node import (
     OnReply,
     OwnLives,
 )
-from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, SnapshotSource
+from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, Pace, SnapshotSource
 from raftcache.transport.tls import PeerTls
 
 ERRANDS_MAX = 64
@@ -143,9 +143,10 @@ class PeerNetwork:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
+        pace: Pace | None = None,
     ) -> None:
         """Streams a checkpoint to a follower. `on_done` is called once, later: did the receiver verify it and keep it?"""
-        self._outgoing.send(node, shard, message, source, on_done)
+        self._outgoing.send(node, shard, message, source, on_done, pace)
 
     def connected(self, node: NodeId) -> bool:
         """Whether the link to `node` is up."""
@@ -156,6 +157,11 @@ class PeerNetwork:
         """Whether a dial failed a moment ago, so that requests are refused at once."""
         link = self._links.get(node)
         return link is not None and link.state is LinkState.RESTING
+
+    def stranger_at(self, node: NodeId) -> bool:
+        """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
+        link = self._links.get(node)
+        return link is not None and (link.displaced or link.bootstrap_only)
 
     def refusals(self) -> dict[NodeId, str]:
         """Why those who call themselves so were not let in last. Not while the node itself is heard: it has no problem.

@@ -12,6 +12,7 @@ Rules of this file:
   digest with what it wrote: a snapshot is either all there or was never there;
 - a cut, at whatever byte, ends in `abort` at the receiver and in a failure at the sender; there is no resuming;
 - the sender reads ahead one chunk in a thread, waits while the socket is full, and keeps below a rate;
+- the receiver stops reading while its disk is behind;
 - one snapshot per shard and receiving replica, a few per node, in each direction.
 """
 
@@ -55,6 +56,10 @@ READ_BYTES = 64 << 10
 T = TypeVar("T")
 
 
+Pace = Callable[[], int]
+"""The bytes per second that a snapshot may send now, beside the node's own limit; 0: any. Asked for each chunk."""
+
+
 class SnapshotSource(Protocol):
     """A checkpoint to be sent."""
 
@@ -75,6 +80,10 @@ class SnapshotSink(Protocol):
 
     def add(self, chunk: bytes) -> None:
         """Raises: `RaftCacheError` where it cannot be taken; it is aborted then."""
+        ...
+
+    def is_behind(self, resume: Callable[[], None]) -> bool:
+        """Whether the sender should wait for the disk. If so, `resume` is called when it may go on."""
         ...
 
     def finish(self, done: Callable[[bool], None]) -> None:
@@ -202,6 +211,8 @@ class SnapshotStream:
         self._checksum = crc32c(chunk, self._checksum)
         try:
             sink.add(chunk)
+            if sink.is_behind(self._connection.resume_reading):
+                self._connection.pause_reading()
         except RaftCacheError as error:
             self.fail(error.message)
 
@@ -263,6 +274,7 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
+        pace: Pace | None,
     ) -> None:
         """Begins to send. `on_done` is called once, later, on the loop; the source is not used after that."""
         key = shard, message.to
@@ -271,7 +283,7 @@ class OutgoingSnapshots:
             asyncio.get_running_loop().call_soon(on_done, False)
             return
         task = self._local.tasks.create_task(
-            self._run(node, shard, message, source, on_done), name=f"snapshot-{shard}-{message.to}"
+            self._run(node, shard, message, source, on_done, pace), name=f"snapshot-{shard}-{message.to}"
         )
         self._tasks[key] = task
 
@@ -286,13 +298,14 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
+        pace: Pace | None,
     ) -> None:
         good = False
         try:
             address = self._address_of(node)
             if address is None:
                 raise Unavailable(f"no address of node {node} is known")
-            await send_snapshot(self._local, node, address, shard, message, source)
+            await send_snapshot(self._local, node, address, shard, message, source, pace)
             good = True
         except TimeoutError:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error="the receiver does not go on")
@@ -304,7 +317,13 @@ class OutgoingSnapshots:
 
 
 async def send_snapshot(
-    local: LocalNode, node: NodeId, address: Address, shard: ShardId, message: InstallSnapshot, source: SnapshotSource
+    local: LocalNode,
+    node: NodeId,
+    address: Address,
+    shard: ShardId,
+    message: InstallSnapshot,
+    source: SnapshotSource,
+    pace: Pace | None = None,
 ) -> None:
     """Sends one snapshot and waits for the receiver's word. Cancelling it cuts the connection.
 
@@ -332,7 +351,7 @@ async def send_snapshot(
         async with asyncio.TaskGroup() as group:
             # The receiver may say no at any time; whichever of the two fails, ends both.
             result = group.create_task(_await_result(answers), name=f"snapshot-result-{shard}")
-            await _stream(local, writer, source, frame_bytes_max)
+            await _stream(local, writer, source, frame_bytes_max, pace)
             async with asyncio.timeout(settings.snapshot_verify_ms / 1000):
                 await result
     except ExceptionGroup as failures:
@@ -389,12 +408,13 @@ async def _await_result(answers: _Answers) -> None:
         raise Unavailable(f"the receiver refused the snapshot: {payload[1:].decode(errors='replace')}")
 
 
-async def _stream(local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int) -> None:
+async def _stream(
+    local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int, pace: Pace | None
+) -> None:
     """All chunks, then the end."""
     loop = asyncio.get_running_loop()
     settings, clock = local.settings, local.clock
-    rate = settings.snapshot_bytes_per_second_max
-    began_ns = clock.monotonic_ns()
+    due_ns = clock.monotonic_ns()
     sent, checksum = 0, 0
     chunk = await _finish(loop.run_in_executor(None, source.chunk))
     while chunk:
@@ -406,10 +426,13 @@ async def _stream(local: LocalNode, writer: asyncio.StreamWriter, source: Snapsh
             checksum = crc32c(chunk, checksum)
             async with asyncio.timeout(settings.snapshot_stall_ms / 1000):
                 await writer.drain()
-            if rate:
-                ahead_s = sent / rate - (clock.monotonic_ns() - began_ns) / NS_PER_SECOND
-                if ahead_s > 0:
-                    await asyncio.sleep(ahead_s)
+            limits = [rate for rate in (settings.snapshot_bytes_per_second_max, pace() if pace else 0) if rate]
+            if limits:
+                now_ns = clock.monotonic_ns()
+                # Only a second is made up for, or a limit that is lowered would take effect late.
+                due_ns = max(due_ns, now_ns - NS_PER_SECOND) + len(chunk) * NS_PER_SECOND // min(limits)
+                if due_ns > now_ns:
+                    await asyncio.sleep((due_ns - now_ns) / NS_PER_SECOND)
         finally:
             # Whatever happens, the thread is done with the source before anybody closes it.
             chunk = await _finish(following)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Slot
+from raftcache.kv.audit import Audit
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import Get, GetResult, Put, Scan, ScanResult
@@ -59,7 +60,20 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
             return "denied a key to a scan"
     except RaftCacheError:
         said = "refused"
-    return said
+    try:
+        pages_counted = [machine.read(Scan(lo, limit=100, count_only=True), Slot(-1)) for lo in KEYS[::100]]
+        ends = [(page.count, page.next_key) for page in pages_counted if isinstance(page, ScanResult)]
+        if any(count != 100 or end > lo for (count, end), lo in zip(ends, [*KEYS[100::100], b"\xff"], strict=True)):
+            return "denied a key to a count"
+    except RaftCacheError:
+        said = "refused"
+    try:
+        audit = Audit(machine.table)
+        while not audit.done:
+            audit.step()
+    except RaftCacheError:
+        return "refused"
+    return "denied damage to the scrub" if said == "refused" else said
 
 
 def main(first: int, last: int) -> None:

@@ -115,7 +115,8 @@ def test_a_lost_identity_does_not_become_a_new_one(place: tuple[Disk, str]) -> N
     directory.open_log(SMALL, fatal=fatal).close()
     directory.close()
     disk.unlink(f"{path}/identity.json")
-    with pytest.raises(ConfigError, match="its identity was lost"):
+    disk.unlink(f"{path}/identity.json.mirror")
+    with pytest.raises(Corruption, match="its identity was lost"):
         open_directory(place, 42)
 
 
@@ -124,6 +125,7 @@ def test_a_damaged_identity_is_refused(place: tuple[Disk, str], bit: int) -> Non
     """Each changed byte of the identity is noticed, also where it is an identity still, though another one."""
     disk, path = place
     open_directory(place, 41).close()
+    disk.unlink(f"{path}/identity.json.mirror")
     text = read_file(disk, f"{path}/identity.json")
     for offset in range(len(text)):
         changed = bytearray(text)

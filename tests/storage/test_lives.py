@@ -109,6 +109,7 @@ def test_damaged_lives_are_refused_with_words() -> None:
     start(disk)
     disk.crash(Random(1))
     disk.flip_bit(f"data/{LIVES}", 20, 1)
+    disk.flip_bit(f"data/{LIVES}.mirror", 20, 1)
     with pytest.raises(Corruption, match="damaged"):
         start(disk)
 

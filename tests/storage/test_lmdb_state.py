@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import crc32c
@@ -411,3 +412,18 @@ def test_kill_in_the_middle_of_a_busy_life_keeps_every_promise(tmp_path: Path, p
     assert replica.reopen() >= Index(promised[-1])
     replica.verify()
     replica.store.discard_live()
+
+
+def test_kept_marker_still_vouches_after_a_checkpoint(home: Home) -> None:
+    """Opening and copying change no byte of LMDB's file."""
+    replica = Replica(home).bootstrap()
+    replica.put(b"key", b"value")
+    replica.machine.flush()
+    store = replica.store
+    store.close_clean()
+    store.open(keep_marker=True)
+    assert store.keep_resumed(replace(FIRST, index=Index(2)))
+    store.discard_live()
+    store.open()
+    assert store.resumed
+    store.discard_live()

@@ -89,6 +89,19 @@ def test_clean_marker_is_honoured_exactly_once(home: Home) -> None:
     replica.store.discard_live()
 
 
+def test_resumed_state_can_become_a_checkpoint_at_once(home: Home) -> None:
+    """No event loop is needed."""
+    replica = Replica(home).bootstrap()
+    replica.put(b"a", b"1")
+    replica.close_clean()
+    replica.reopen()
+    assert replica.store.keep_resumed(replica.meta)
+    replica.store.discard_live()
+
+    assert Index(2) == replica.reopen()
+    replica.store.discard_live()
+
+
 def test_marker_of_a_mixture_is_not_written(home: Home) -> None:
     """Between two flushes the stored records are no state, so nothing may vouch for them."""
     replica = Replica(home).bootstrap()

@@ -191,11 +191,11 @@ def without_file_sync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def with_marker_left_to_chance(monkeypatch: pytest.MonkeyPatch) -> None:
-    def consume(disk: Disk, directory: str) -> dict[str, str] | None:
+    def consume(disk: Disk, directory: str) -> None:
         sync = disk.fsync_directory
         # Whoever syncs that directory later makes up for it.
         monkeypatch.setattr(disk, "fsync_directory", lambda path: None if path == directory else sync(path))
-        return consume_marker(disk, directory)
+        consume_marker(disk, directory)
 
     monkeypatch.setattr(state, "consume_marker", consume)
 

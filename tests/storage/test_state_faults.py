@@ -43,6 +43,15 @@ def test_full_disk_fails_the_checkpoint_and_nothing_else(home: Home) -> None:
     assert verified(replica.checkpoint()).meta == replica.meta
 
 
+def test_kept_state_supersedes_the_checkpoint_before_it(home: Home) -> None:
+    """That one may be damaged, and an idle shard takes no further checkpoint that would remove it."""
+    replica = Replica(home).bootstrap()
+    big(replica)
+    replica.machine.flush()
+    assert replica.store.keep_resumed(replica.meta)
+    assert "1-1" not in disk_of(home).listdir(f"{home.directory(1)}/checkpoints")
+
+
 @pytest.mark.parametrize("operation", ["mkdir", "create", "rename"])
 def test_disk_that_refuses_a_name_fails_the_checkpoint(home: Home, operation: str) -> None:
     """Every operation of a publication may fail; the state that was there before is still there."""

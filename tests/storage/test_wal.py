@@ -341,7 +341,7 @@ def test_an_unreadable_sector_is_corruption_not_an_os_error() -> None:
     wal.create(R1, ShardId(3), None)
     wal.write([write(1, entries(1, 60, 1, 200))])
     wal.sync()
-    disk_of(machine).inject("pread", errno.EIO)
+    disk_of(machine).inject("pread", errno.EIO, times=2)
     with pytest.raises(Corruption, match="entry 1 of replica 1"):
         wal.log(R1).entries(Index(1), Index(3), EVERYTHING)
 

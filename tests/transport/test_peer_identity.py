@@ -218,6 +218,7 @@ async def test_bare_address_answers_whoever_lives_there() -> None:
         for nobody, shown in ((("127.0.0.1", 1), "127.0.0.1:1"), (("::1", 1), "[::1]:1")):
             with pytest.raises(Unavailable, match=re.escape(f"the node at {shown} is not reachable")):
                 await outcome(lambda done, to=nobody: ask(to, KIND_IDENTIFY, b"who", done, soon_ns()))
+        assert [] == one.reported("peer_unreachable"), "the caller has the reason, and no member is missing"
         answer = await outcome(lambda done: ask(one.address, KIND_IDENTIFY, b"me", done, soon_ns()))
         assert answer == b"answer to me", "`init` names all first members, this node among them"
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -318,6 +319,23 @@ async def test_close_ends_a_dial_in_progress() -> None:
         assert [type(result) for result in results] == [Unavailable]
         with pytest.raises(Unavailable, match="shutting down"):
             await one.ask(2, b"late")
+
+
+async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the dial times out just then, uvloop closes the socket silently, and a write to it would end the node."""
+    loop = asyncio.get_running_loop()
+
+    async def late(*arguments: Any, **options: Any) -> None:
+        await create_connection(*arguments, **options)
+        await loop.create_future()
+
+    create_connection = loop.create_connection
+    monkeypatch.setattr(loop, "create_connection", late)
+    async with rig() as net:
+        one = await net.node(1, replace(FAST, dial_timeout_ms=200))
+        await net.node(2)
+        with pytest.raises(Unavailable, match="no answer within"):
+            await one.ask(2, b"x")
 
 
 async def test_forgotten_node_frees_its_link() -> None:

@@ -94,6 +94,11 @@ class Sink:
         self.data += chunk
         self.owner.changed.set()
 
+    def is_behind(self, resume: Callable[[], None]) -> bool:
+        """After every chunk, for a moment."""
+        asyncio.get_running_loop().call_soon(resume)
+        return True
+
     def finish(self, done: Callable[[bool], None]) -> None:
         self.finished = done
         if self.owner.verdict is not None:
@@ -127,6 +132,17 @@ async def test_snapshot_arrives_whole(size: int) -> None:
     assert receiver.offers == [(NodeId(1), SHARD, offer(), size, b"digest")]
     assert bytes(receiver.sinks[0].data) == data[:size]
     assert receiver.sinks[0].aborts == 0
+
+
+async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
+    """The last two of three chunks take their time."""
+    loop, limits = asyncio.get_running_loop(), iter([0, 10 * CHUNK_BYTES, 10 * CHUNK_BYTES])
+    async with rig() as net:
+        one, _ = await one_and_receiver(net, Receiver())
+        began, done = loop.time(), loop.create_future()
+        one.network.send_snapshot(TWO, SHARD, offer(), Source(bytes(3 * CHUNK_BYTES)), done.set_result, limits.__next__)
+        assert await done
+        assert loop.time() - began >= 0.19
 
 
 async def test_a_node_is_reached_by_whichever_of_its_addresses_answers(monkeypatch: pytest.MonkeyPatch) -> None:

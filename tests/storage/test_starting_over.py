@@ -1,0 +1,223 @@
+"""A data directory mends its small files, and starts over as a new node if it has forgotten promises."""
+
+import errno
+import json
+from itertools import combinations, count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
+from raftcache.feature_level import REPAIR
+from raftcache.ids import ClusterId, NodeId
+from raftcache.node.directory import Directory, DirectoryNode
+from raftcache.server.home import DiskHome
+from raftcache.server.old_data import OldData
+from raftcache.storage.data_directory import ADDRESSES, IDENTITY, NO_CLUSTER, DataDirectory, read_identity
+from raftcache.storage.disk import OsDisk, read_file, write_file_atomically
+from raftcache.storage.lives import LIVES
+from raftcache.storage.mirrored import MIRROR, seal, unseal
+from raftcache.storage.set_aside import discard, kept, set_aside
+from tests.simulation.disk import SimulatedCrash, SimulatedDisk
+from tests.storage.log_model import SMALL, fatal
+
+OLD, NEW, CLUSTER = NodeId(1), NodeId(2), ClusterId(5)
+ASIDE = "data/set-aside/1"
+
+
+def start(disk: SimulatedDisk, node: NodeId = NEW) -> DataDirectory:
+    return DataDirectory.open(disk, "data", process_id=1, new_node_id=lambda: node, start_over=True)
+
+
+def live(disk: SimulatedDisk, *, level: int = REPAIR, renounce: bool = False) -> DataDirectory:
+    """One life of a member, to its end."""
+    data = start(disk, OLD)
+    data.set_cluster(CLUSTER)
+    data.require_level(level)
+    data.open_log(SMALL, fatal=fatal).close()
+    if renounce:
+        data.lives.renounce("an old copy")
+    data.close()
+    return data
+
+
+@pytest.fixture
+def disk() -> SimulatedDisk:
+    """Empty."""
+    return SimulatedDisk(Random(1))
+
+
+@pytest.mark.parametrize("damage", ["flipped", "empty", "gone", "old"])
+@pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, LIVES, LIVES + MIRROR])
+def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, name: str, damage: str) -> None:
+    """The node is who it was, knows its last life, and has two good copies again."""
+    path = f"data/{name}"
+    live(disk)
+    old = read_file(disk, path)
+    last = live(disk).lives.number
+    if damage == "flipped":
+        disk.flip_bit(path, 20, 1)
+    elif damage == "gone":
+        disk.unlink(path)
+    else:
+        write_file_atomically(disk, path, old if damage == "old" else b"")
+    data = live(disk)
+    assert (3, True) == (data.identity.incarnation, data.lives.lived((last, 0, 0)))
+    assert ([path] if damage in ("flipped", "empty") else []) == data.damaged
+    first = path.removesuffix(MIRROR)
+    assert read_file(disk, first) == read_file(disk, first + MIRROR)
+
+
+def test_lives_of_an_older_release_count_before_the_mirror(disk: SimulatedDisk) -> None:
+    """A node that went back a release and returns is no copy."""
+    live(disk)
+    facts = unseal(read_file(disk, f"data/{LIVES}"))
+    del facts["saves"]
+    write_file_atomically(disk, f"data/{LIVES}", seal(facts | {"last": 77}))
+    assert live(disk).lives.lived((77, 0, 0))
+
+
+def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
+    """With a wrong digit, a healthy peer would be told that it is a copy. Books of older releases are still read."""
+    data, path, met = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
+    data.save_addresses({}, {}, met)
+    assert met == data.met()
+    for offset in range(len(read_file(disk, path))):
+        disk.flip_bit(path, offset, 0)
+        assert {} == data.met()
+        disk.flip_bit(path, offset, 0)
+    write_file_atomically(disk, path, json.dumps({"version": 1, "lives": met}).encode())
+    assert met == data.met()
+
+
+@pytest.mark.parametrize("name", [IDENTITY, LIVES])
+def test_directory_starts_over_if_both_copies_are_damaged(disk: SimulatedDisk, name: str) -> None:
+    """It cannot prove who it is."""
+    live(disk)
+    for copy in (name, name + MIRROR):
+        disk.flip_bit(f"data/{copy}", 20, 1)
+    data = start(disk)
+    assert (NEW, [ASIDE]) == (data.identity.node, kept(disk, "data"))
+    assert name in data.started_over
+
+
+def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -> None:
+    """The old identity never runs again, all its files stay together, and an operator's own files stay where they are."""
+    live(disk, renounce=True)
+    names = [name for name in disk.listdir("data") if name != "lock"]
+    write_file_atomically(disk, "data/notes.txt", b"mine")
+    for steps in count():
+        copy = disk.survivor()
+        copy.crash_at = copy.operations + steps
+        try:
+            start(copy)
+            break
+        except SimulatedCrash:
+            copy.crash(Random(steps), power_cut=True)
+        identity = start(copy).identity
+        assert (NEW, NO_CLUSTER, [ASIDE]) == (identity.node, identity.cluster, kept(copy, "data"))
+        assert (OLD, names) == (read_identity(copy, ASIDE).node, copy.listdir(ASIDE))
+    assert steps > len(names)
+
+
+def test_copy_is_refused_below_the_feature_level(disk: SimulatedDisk) -> None:
+    """Such a cluster would not fill it again."""
+    live(disk, level=REPAIR - 1, renounce=True)
+    with pytest.raises(IdentityMismatch, match="an old copy"):
+        start(disk)
+
+
+def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk) -> None:
+    """Not while the old node is listed, nor by the word of another cluster or of a lost directory; and `init` does not hide it."""
+    live(disk, renounce=True)
+    home = DiskHome(disk, start(disk), SMALL, fatal)
+    with pytest.raises(PreconditionFailed, match="raftcache recover"):
+        home.save_plan(Directory(ClusterId(6), 1))
+    old_data = OldData(disk, "data")
+    for cluster, members in ((CLUSTER, [OLD, NEW]), (ClusterId(6), [NEW]), (CLUSTER, []), (CLUSTER, [NEW])):
+        assert ASIDE in old_data.notices()[0]
+        listed = {node: DirectoryNode(node, "", "", "", "") for node in members}
+        old_data.discard_replaced(Directory(cluster, 9, listed), NEW)
+    assert ([], []) == (old_data.notices(), disk.listdir("data/set-aside"))
+
+
+def test_directory_without_mirrors_is_never_set_aside(disk: SimulatedDisk) -> None:
+    """It is another program's, or an older release's, whose cluster would not fill it again."""
+    disk.mkdir("data")
+    for name in (IDENTITY, "log"):
+        write_file_atomically(disk, f"data/{name}", b"{}")
+    with pytest.raises(Corruption):
+        start(disk)
+    assert [IDENTITY, "lock", "log"] == disk.listdir("data")
+
+
+def test_identity_of_another_node_overwrites_nothing(disk: SimulatedDisk) -> None:
+    """Taken for the newer copy, that of an empty node would have the next invitation delete the log."""
+    live(disk)
+    facts = unseal(read_file(disk, f"data/{IDENTITY}"))
+    write_file_atomically(disk, f"data/{IDENTITY}", seal(facts | {"node": 7, "cluster": 0, "incarnation": 9}))
+    assert NEW == start(disk).identity.node
+    assert facts == unseal(read_file(disk, f"{ASIDE}/{IDENTITY}{MIRROR}"))
+
+
+def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
+    """The new node's log may be there."""
+    data, segment = tmp_path / "data", tmp_path / "volume/1.wal"
+    (data / "replicas").mkdir(parents=True)
+    segment.parent.mkdir()
+    segment.touch()
+    (data / "log").symlink_to(segment.parent)
+    set_aside(OsDisk(), str(data))
+    discard(OsDisk(), str(tmp_path / ASIDE))
+    assert (True, []) == (segment.exists(), list(data.glob("set-aside/*")))
+
+
+def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
+    """The successor may fail before it is filled."""
+    for _ in range(2):
+        live(disk, renounce=True)
+    start(disk)
+    assert [ASIDE, "data/set-aside/2"] == kept(disk, "data")
+
+
+def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk) -> None:
+    """Cluster and feature level change within one incarnation."""
+    data = start(disk)
+    before = read_file(disk, f"data/{IDENTITY}")
+    data.set_cluster(CLUSTER)
+    data.require_level(REPAIR)
+    write_file_atomically(disk, f"data/{IDENTITY}", before)
+    assert data.identity == read_identity(disk, "data")
+
+
+def test_start_finishes_an_interrupted_discard(disk: SimulatedDisk) -> None:
+    """The rest would fill the disk, and block the next discard."""
+    live(disk, renounce=True)
+    start(disk).close()
+    disk.rename(ASIDE, "data/set-aside/leaving")
+    start(disk)
+    assert [] == disk.listdir("data/set-aside")
+
+
+@pytest.mark.parametrize("name", ["log", "replicas"])
+def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) -> None:
+    """`recover` can still read it, and the old identity does not run again."""
+    live(disk, renounce=True)
+    before = disk.paths()
+    disk.inject("rename", errno.EBUSY, path_part=f"/{name}")
+    with pytest.raises(ConfigError, match=f"mount point keeps {name}"):
+        start(disk)
+    assert before == disk.paths()
+    assert NEW == start(disk).identity.node
+
+
+@pytest.mark.parametrize("names", list(combinations([IDENTITY, LIVES + MIRROR, ADDRESSES], 2)))
+def test_swapped_small_files_count_as_damaged(disk: SimulatedDisk, names: tuple[str, str]) -> None:
+    """Their checksums are right."""
+    live(disk).save_addresses({})
+    paths = [f"data/{name}" for name in names]
+    for path, content in zip(paths, [read_file(disk, path) for path in reversed(paths)], strict=True):
+        write_file_atomically(disk, path, content)
+    data = start(disk)
+    assert (OLD, {}, paths) == (data.identity.node, data.met(), data.damaged)
