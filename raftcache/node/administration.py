@@ -3,7 +3,7 @@
 Rules of this file:
 - the node that gets the call asks the other nodes; the caller needs one endpoint;
 - a change is checked twice: here against the cluster's present state, and again by a pure function where it is written
-  (`membership.with_replica_change` inside the catalog's compare-and-swap);
+  (`op_filing.with_op` inside the catalog's compare-and-swap);
 - every call is idempotent: repeated after a lost answer, it reports what it finds.
 """
 
@@ -19,11 +19,13 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import NEWEST
+from raftcache.feature_level import NEWEST, OPS
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import slot_of
-from raftcache.node.api import ClusterInfo, ShardInfo
+from raftcache.node.api import ClusterInfo, Filed, ShardInfo
+from raftcache.node.backup_administration import BackupAdministrator
 from raftcache.node.cluster_changes import Change, ReplicaChange
+from raftcache.node.diagnosis import Diagnostician
 from raftcache.node.directory import (
     Directory,
     DirectoryShard,
@@ -33,19 +35,26 @@ from raftcache.node.directory import (
     without_node,
 )
 from raftcache.node.host import Host
+from raftcache.node.identified import Identified
 from raftcache.node.kinds import (
     KIND_JOIN,
     KIND_REQUIRE_LEVEL,
     KIND_STATUS,
     KIND_TRANSFER,
 )
-from raftcache.node.membership import Tolerance, tolerance_of, with_replica_change
+from raftcache.node.membership import Tolerance, tolerance_of
 from raftcache.node.namespace_administration import NamespaceAdministrator
 from raftcache.node.new_cluster import INIT_TIMEOUT_NS, NewCluster
+from raftcache.node.op_administration import OpAdministrator, answer_for
+from raftcache.node.op_filing import find_op, with_op, with_replicas
+from raftcache.node.op_steps import Facts, Steps
+from raftcache.node.ops import OPERATOR, Origin, Replicas
+from raftcache.node.problems import uneven_timeouts
 from raftcache.node.questions import POLL_SECONDS, Questions, outcome_of
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import pack
-from raftcache.node.status import cluster_info, level_refusals, uneven_timeouts
+from raftcache.node.status import fill_in_steps, level_refusals
+from raftcache.node.succession import replacements_by, with_successors
 from raftcache.raft.messages import Configuration
 
 TRANSFER_TIMEOUT_NS = 3_000 * MS
@@ -58,7 +67,10 @@ class Administrator:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._questions = Questions(host)
+        self.diagnosis = Diagnostician(host)
         self.namespaces = NamespaceAdministrator(host)
+        self.ops = OpAdministrator(host, self.cluster)
+        self.backups = BackupAdministrator(host)
 
     async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
         """See `NewCluster.init`."""
@@ -84,7 +96,10 @@ class Administrator:
         async with asyncio.TaskGroup() as group:
             for node in directory.nodes:
                 group.create_task(ask(node), name=f"status of {node}")
-        return cluster_info(directory, answers)
+        info = ClusterInfo(directory.cluster, directory.epoch)
+        for _ in fill_in_steps(info, directory, answers):
+            await asyncio.sleep(0)
+        return info
 
     def locate(self, key: bytes) -> tuple[Slot, ShardId]:
         """The key's slot and the shard that owns it, by this node's directory."""
@@ -96,27 +111,51 @@ class Administrator:
     async def node_join(self, peer_address: str) -> NodeId:
         """Takes the node at `peer_address` into the cluster, so far without replicas; refreshes its addresses if it is in.
 
-        Asked again after an interruption it goes on. Raises: `PreconditionFailed` where it belongs to another cluster.
+        A host's address stands for all its nodes. Asked again after an interruption it goes on.
+        Raises: `PreconditionFailed` where it belongs to another cluster.
         """
-        engine = self._host.running()
-        found = await self._questions.identify(peer_address)
-        if found.cluster not in (None, engine.directory.cluster):
-            raise PreconditionFailed(
-                f"the node at {peer_address} belongs to cluster {found.cluster}, not to {engine.directory.cluster}: "
-                "start it on an empty data directory"
-            )
+        self._host.running()
+        nodes = await self._identify_host(peer_address)
 
         def transform(directory: Directory) -> Directory:
-            if found.feature_level < directory.feature_level:
-                raise PreconditionFailed(
-                    f"the cluster has feature level {directory.feature_level}, and the release of the node at {peer_address} knows "
-                    f"up to {found.feature_level}: start a newer release on it"
-                )
-            return with_node(directory, found.entry)
+            for node in nodes:
+                node.check_fits(directory)
+                directory = with_node(directory, node.entry)
+            return directory
 
-        directory = await self._update(transform)
-        await self._questions.ask_address(found.entry.peer_address, KIND_JOIN, pack(directory), INIT_TIMEOUT_NS)
-        return found.entry.node
+        await self._invite(nodes, await self._update(transform))
+        return nodes[0].entry.node
+
+    async def node_replace(
+        self, nodes: list[NodeId], peer_address: str, origin: Origin = OPERATOR, *, dry_run: bool = False
+    ) -> list[Filed]:
+        """Gives `nodes` successors: the node at `peer_address`, or those of that host. Raises: as `with_successors`."""
+        before = await self._update(lambda directory: directory)
+        fresh = await self._identify_host(peer_address)
+        filing = partial(with_successors, old=nodes, new=fresh, origin=origin, now_ms=self._host.clock.wall_ms())
+        after = filing(before) if dry_run else await self._update(filing)
+        filed = [
+            answer_for(op, before, dry_run=dry_run)
+            for op, _ in replacements_by(after, fresh)
+            if op.open or op.id >= before.next_change or (origin.key and op.origin.key == origin.key)
+        ]
+        if filed and not dry_run:
+            await self._invite([found for found in fresh if found.entry.node in after.nodes], after)
+        return filed or [Filed(f"these nodes are at {peer_address} already: nothing to do")]
+
+    async def _identify_host(self, peer_address: str) -> list[Identified]:
+        """All nodes for which the address stands."""
+        first = await self._questions.identify(peer_address)
+        nodes = [first]
+        for address in first.siblings:
+            found = await self._questions.identify(address)
+            nodes.append(found)
+        return nodes
+
+    async def _invite(self, nodes: list[Identified], directory: Directory) -> None:
+        invitation = pack(directory)
+        for found in nodes:
+            await self._questions.ask_address(found.entry.peer_address, KIND_JOIN, invitation, INIT_TIMEOUT_NS)
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
         """Forgets a node that holds no replicas. Raises: `PreconditionFailed` while it does, with the commands to move them."""
@@ -168,16 +207,8 @@ class Administrator:
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
-    async def change_replicas(
-        self,
-        shard: ShardId,
-        *,
-        action: str,
-        node: NodeId,
-        target: NodeId | None = None,
-        dry_run: bool = False,
-    ) -> str:
-        """Begins a change of a shard's replicas, which the shard's leader carries out; see `Administration`.
+    async def change_replicas(self, goal: Replicas, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed:
+        """Files a change of a shard's replicas. It begins at once if the queue has room.
 
         `remove` of the replica that a change in progress adds cancels that change, for example because its node never starts.
         """
@@ -188,16 +219,21 @@ class Administrator:
         except RaftCacheError as error:
             # Nothing can be changed without the catalog. But if the shard refuses the change as well, its reason tells more.
             unconfirmed = error
+        shard = goal.shard
         info = await self._with_leader(shard)
         directory = self._host.running().directory
-        planned = with_replica_change(directory, shard, action=action, node=node, target=target)
+        if unconfirmed is None and origin.key and find_op(directory, goal, origin.key):
+            return await self.ops.file(goal, origin, dry_run=dry_run)
+        planned = with_replicas(directory, goal)
         if planned is directory:
             if unconfirmed is not None:
                 raise unconfirmed
             found = directory.shards[shard]
             if found.change is None:
-                return f"shard {shard} has these replicas already: nothing to do"
-            return f"shard {shard} has this change in progress: {_listed(info, shard).change}"
+                return Filed(f"shard {shard} has these replicas already: nothing to do")
+            return Filed(
+                f"shard {shard} has this change in progress: {_listed(info, shard).change}", find_op(directory, goal)
+            )
         change: Change | None = planned.shards[shard].change
         assert isinstance(change, ReplicaChange), f"shard {shard} was to get a change of replicas, and has {change}"
         listed = _listed(info, shard)
@@ -208,12 +244,15 @@ class Administrator:
         summary = (
             f"shard {shard}: {change.describe()}; failure tolerance {tolerance.before} now, {tolerance.after} after"
         )
+        op = None
+        if directory.feature_level >= OPS and change.action != "cancel":
+            facts = Facts(self._host.clock.wall_ms(), {node.node for node in info.nodes if node.alive})
+            op = (await self.ops.file_by(partial(_with_begun, goal, origin, facts), goal, origin, dry_run=dry_run)).op
+        elif not dry_run:
+            await self._update(partial(_with_checked, goal, change))
         if dry_run:
-            return f"{summary} (dry run: nothing was changed)"
-        await self._update(
-            lambda directory: with_replica_change(directory, shard, action=action, node=node, target=target)
-        )
-        return summary
+            return Filed(f"{summary} (dry run: nothing was changed)")
+        return Filed(summary if op is None else f"{summary} (op {op.id}, {op.state.value})", op)
 
     async def _with_leader(self, shard: ShardId) -> ClusterInfo:
         """The cluster as soon as `shard` has a leader: an election or a hand-over ends by itself."""
@@ -248,6 +287,24 @@ class Administrator:
         raise OutcomeUnknown(
             f"shard {shard}: replica {to} was told to take over and has not within {TRANSFER_TIMEOUT_NS // MS} ms"
         )
+
+
+def _with_checked(goal: Replicas, checked: ReplicaChange, directory: Directory) -> Directory:
+    """Raises: `PreconditionFailed` if what was checked as a cancel would now remove a voter."""
+    changed = with_replicas(directory, goal)
+    change = changed.shards[goal.shard].change
+    if changed is not directory and isinstance(change, ReplicaChange) and change.action != checked.action:
+        raise PreconditionFailed(f"shard {goal.shard} has changed meanwhile: see `raftcache shard list`")
+    return changed
+
+
+def _with_begun(goal: Replicas, origin: Origin, facts: Facts, directory: Directory) -> Directory:
+    """Files the op, and lets the single changes in the queue take their steps: those that were there before it go first."""
+    steps = Steps(with_op(directory, goal, origin, facts.now_ms), facts)
+    for op in steps.directory.open_ops():
+        if isinstance(op.goal, Replicas):
+            steps.take(op)
+    return steps.directory
 
 
 def _listed(info: ClusterInfo, shard: ShardId) -> ShardInfo:

@@ -30,6 +30,7 @@ class Agenda:
 
     def touch(self, replica: Replica) -> None:
         """The replica has something to do."""
+        replica.wake()
         self.now[replica.replica_id] = replica
         self.wake()
 

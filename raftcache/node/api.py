@@ -16,7 +16,12 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
 from raftcache.kv.namespaces import Namespace
 from raftcache.kv.operations import Operation, Result, SessionStamp
+from raftcache.kv.operations.restore import SavedKey
+from raftcache.node.findings import Finding
 from raftcache.node.namespace_list import NamespaceChange
+from raftcache.node.ops import OPERATOR, Goal, Op, Origin, Replicas, Roll
+from raftcache.node.restoration import Restoration
+from raftcache.telemetry.events import Event, EventFilter
 from raftcache.telemetry.tracing import Span
 
 
@@ -43,6 +48,14 @@ class AnswerRoom:
 
 
 @dataclass(slots=True, eq=False)
+class Hold:
+    """Keys of one slot that other writes leave alone for a moment; see `holds`."""
+
+    keys: set[bytes]
+    deadline_ns: int
+
+
+@dataclass(slots=True, eq=False)
 class Request:
     """One operation on its way to a shard. The front fills it up to `span`, the node the rest."""
 
@@ -63,6 +76,8 @@ class Request:
     """Part of a stream whose order counts: the node does not try it again by itself, which could overtake."""
     room: AnswerRoom | None = None
     """Of what came from another node: where none is left a read is not done, and is asked for again."""
+    hold: Hold | None = None
+    """Counts only for a write that is `here_only`."""
     span: Span | None = None
     """Its gateway span, when tracing is on."""
     cost: int = 0
@@ -182,6 +197,10 @@ class NodeInfo:
     """The newest that its release knows; 0 = no answer."""
     election_timeout_ms: int = 0
     """By its settings; 0 = unknown."""
+    labels: dict[str, str] = field(default_factory=dict)
+    state: str = "active"
+    started_ms: int = 0
+    """When its process started, by its own clock; 0: unknown."""
 
 
 @dataclass(slots=True)
@@ -201,6 +220,19 @@ class ClusterInfo:
     """What all nodes understand, and what may therefore be used."""
     settings: dict[str, str] = field(default_factory=dict)
     """The settings of the whole cluster, as operators write them."""
+    findings: list[Finding] = field(default_factory=list)
+    """`problems` and `notices`, each with its time and its advice."""
+    ops: list[Op] = field(default_factory=list)
+    """The open ones."""
+
+
+@dataclass(slots=True)
+class Filed:
+    """The answer to an operator who asks for a change."""
+
+    description: str
+    op: Op | None = None
+    """None: a dry run, nothing to do, or a feature level without ops."""
 
 
 @dataclass(slots=True)
@@ -236,6 +268,35 @@ class NamespaceAdministration(Protocol):
     async def describe(self, name: str) -> list[NamespaceInfo]: ...
 
 
+class BackupAdministration(Protocol):
+    """The part of `Administration` that saves and restores."""
+
+    async def copy(self, backup: int, shard: ShardId, node: NodeId) -> tuple[int, int]: ...
+    async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes: ...
+    async def release(self, backup: int, shard: ShardId, node: NodeId) -> None: ...
+    async def begin_restore(self, backup: int, *, revision: int, saved_ms: int) -> Restoration: ...
+    async def restore(self, backup: int, namespace: str | None, keys: list[SavedKey]) -> None: ...
+    async def finish_restore(self, backup: int) -> None: ...
+
+
+class Diagnosis(Protocol):
+    """The part of `Administration` that looks for causes."""
+
+    async def events(self, wanted: EventFilter) -> tuple[list[Event], list[str]]: ...
+    async def examine(self, node: NodeId, *, metrics: bool) -> dict[str, Any]: ...
+
+
+class OpAdministration(Protocol):
+    """The part of `Administration` that concerns ops."""
+
+    async def listed(self, *, ended: bool = False) -> list[Op]: ...
+    async def find(self, name: str) -> Op | None: ...
+    async def steps(self, op: Op) -> list[str]: ...
+    async def file(self, goal: Goal, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed: ...
+    async def record_roll(self, roll: Roll, *, note: str, finished: bool) -> Op: ...
+    async def cancel(self, op_id: int, *, dry_run: bool = False) -> Op: ...
+
+
 class Administration(Protocol):
     """What the admin service of every node can be asked. Any node answers; it asks the others itself.
 
@@ -245,17 +306,21 @@ class Administration(Protocol):
     """
 
     @property
+    def diagnosis(self) -> Diagnosis: ...
+    @property
     def namespaces(self) -> NamespaceAdministration: ...
+    @property
+    def ops(self) -> OpAdministration: ...
+    @property
+    def backups(self) -> BackupAdministration: ...
     async def init(self, peer_addresses: list[str], shards: int) -> ClusterId: ...
     async def cluster(self) -> ClusterInfo: ...
     async def node_join(self, peer_address: str) -> NodeId: ...
+    async def node_replace(
+        self, nodes: list[NodeId], peer_address: str, origin: Origin = OPERATOR, *, dry_run: bool = False
+    ) -> list[Filed]: ...
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str: ...
-    async def change_replicas(
-        self, shard: ShardId, *, action: str, node: NodeId, target: NodeId | None = None, dry_run: bool = False
-    ) -> str:
-        """`action`: `add` (learner on `node`, then voter), `remove` (from `node`), `move` (`node` -> `target`), `promote`."""
-        ...
-
+    async def change_replicas(self, goal: Replicas, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed: ...
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str: ...
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
         """To the newest that this node's release knows. Refused, with their names, while some nodes do not know it."""

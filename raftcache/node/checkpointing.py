@@ -58,6 +58,7 @@ class Checkpointing:
         self._surroundings = surroundings
         self._settings = surroundings.settings
         self._observer = surroundings.observer
+        self._places = places
         self._replicas = places.replicas
         self._log = log
         self._wal = log.wal
@@ -66,6 +67,8 @@ class Checkpointing:
         self._snapshots = snapshots
         self._upkeep = upkeep
         self._running: ReplicaId = NO_REPLICA
+        self._longest: ReplicaId = NO_REPLICA
+        """The replica that was due last. It may sleep when the rest ends."""
         self._not_before: dict[ReplicaId, int] = {}
         self._ticks = self._begun = self._rest_until = 0
         self._grown: set[ReplicaId] = set()
@@ -104,7 +107,7 @@ class Checkpointing:
                 self._grown.discard(replica_id)
             elif replica.leads and len(replica.raft.configuration.voters) > 1:
                 if replica.raft.lead_transferee == NO_REPLICA:
-                    self._leaderships.transfer(replica)
+                    self._leaderships.transfer(replica, reason="its state is rebuilt to free disk space")
                 return
             elif not replica.writes and not replica.reads:
                 self._grown.discard(replica_id)
@@ -112,26 +115,32 @@ class Checkpointing:
                 return
 
     def _most_urgent(self) -> Replica | None:
-        candidates = [
-            replica
-            for replica in self._replicas.values()
-            if replica.machine is not None
-            and not replica.stopped
-            and self._not_before.get(replica.replica_id, 0) <= self._ticks
-        ]
+        candidates = [replica for replica in self._places.tended() if self._may_begin(replica)]
         for replica in candidates:
             newest = replica.log.snapshot()
-            if replica.leads and replica.raft.checkpoint_wanted > (newest.index if newest is not None else 0):
+            if newest is None:
+                # It was found damaged: a crash now would cost the state.
+                return replica
+            if replica.leads and replica.raft.checkpoint_wanted > newest.index:
                 # A follower needs a snapshot, and the newest checkpoint is older than the log that is left.
                 return replica
+            if newest.index < replica.log.unreadable <= replica.raft.applied:
+                # Only the live state has what a damaged entry did.
+                return replica
         pinning = self._pinning()
-        if pinning is not None and pinning in candidates and self._would_free(pinning):
+        if pinning is not None and self._may_begin(pinning) and self._would_free(pinning):
             return pinning
-        if self._ticks >= self._rest_until:
-            longest = max(candidates, key=lambda replica: replica.checkpoint_log_bytes, default=None)
-            if longest is not None and longest.checkpoint_log_bytes >= self._due_bytes(longest):
-                return longest
-        return None
+        if (known := self._replicas.get(self._longest)) is not None and self._may_begin(known):
+            candidates.append(known)
+        longest = max(candidates, key=lambda replica: replica.checkpoint_log_bytes, default=None)
+        if longest is None or longest.checkpoint_log_bytes < self._due_bytes(longest):
+            return None
+        self._longest = longest.replica_id
+        return longest if self._ticks >= self._rest_until else None
+
+    def _may_begin(self, replica: Replica) -> bool:
+        due = self._not_before.get(replica.replica_id, 0) <= self._ticks
+        return due and replica.machine is not None and not replica.stopped
 
     def _is_too_long(self) -> bool:
         """Whether the log exceeds its limit, not counting segments that can be deleted."""

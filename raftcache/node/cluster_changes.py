@@ -31,7 +31,7 @@ class ReplicaChange:
     outgoing: ReplicaId = NO_REPLICA
     """Leaves the group (0 = none)."""
     id: int = 0
-    """0: begun below `GENERAL_CHANGES`."""
+    """That of its op (`ops`), which may have changes in many shards. 0: begun below `GENERAL_CHANGES`."""
 
     @property
     def leaving(self) -> ReplicaId:

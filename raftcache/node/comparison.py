@@ -21,12 +21,14 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
+from raftcache.feature_level import REPAIR
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.kv.machine import Machine
 from raftcache.node.answers import Respond
 from raftcache.node.checkpointing import Checkpointing
+from raftcache.node.differing_slots import DifferingSlots
 from raftcache.node.disk_room import starved
-from raftcache.node.kinds import KIND_COMPARE, KIND_DIFFERS
+from raftcache.node.kinds import KIND_COMPARE, KIND_COMPARE_TABLES, KIND_DIFFERS
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
@@ -43,6 +45,19 @@ _QUESTION = struct.Struct("<QQQQ")
 """Shard, replica, index, and the last index at which this leader found the replica's state to be right."""
 _STATE = struct.Struct("<QQQQQ16s")
 """Index, revision, clock, records, sessions, hash."""
+_TABLES_BYTES: Final = 24
+"""Of `Machine.table_hashes`, which follow it from the feature level `REPAIR` on."""
+_PARTS: Final = {
+    "revision": (8, 16),
+    "clock": (16, 24),
+    "record_count": (24, 32),
+    "session_count": (32, 40),
+    "records": (40, 56),
+    "sessions": (56, 64),
+    "namespaces": (64, 72),
+    "ownership": (72, 80),
+}
+"""Where each stands in an answer. Leases, locks and expiries are records."""
 _VERDICT = struct.Struct("<QQQ?")
 """Shard, replica, index, and whether a majority disagrees with the replica (otherwise nobody knows who is right)."""
 
@@ -63,6 +78,7 @@ class Comparison:
         self._lifecycle = lifecycle
         self._checkpointing = checkpointing
         self._ticks = 0
+        self.slots = DifferingSlots(surroundings, places)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
         """By shard led here: members whose states differ, while no majority says which is right."""
         self._compared: dict[ShardId, Index] = {}
@@ -79,9 +95,7 @@ class Comparison:
     def tick(self) -> None:
         """Begins a round for the shards whose turn it is."""
         self._ticks += 1
-        for replica in list(self._places.replicas.values()):
-            if (self._ticks + replica.shard) % COMPARE_EVERY_TICKS:
-                continue
+        for replica in self._places.in_turn(self._ticks, COMPARE_EVERY_TICKS):
             if replica.leads:
                 self._ask(replica)
             else:
@@ -96,10 +110,12 @@ class Comparison:
             return
         states: dict[ReplicaId, bytes] = {}
         missing = set(members)
+        tables = self._places.directory.feature_level >= REPAIR
+        kind, size = (KIND_COMPARE_TABLES, _STATE.size + _TABLES_BYTES) if tables else (KIND_COMPARE, _STATE.size)
 
         def answered(member: ReplicaId, answer: bytes | RaftCacheError) -> None:
             missing.discard(member)
-            if isinstance(answer, bytes) and len(answer) == _STATE.size and _STATE.unpack(answer)[0] == index:
+            if isinstance(answer, bytes) and len(answer) == size and _STATE.unpack_from(answer)[0] == index:
                 states[member] = answer
             if not missing and self._places.replicas.get(replica.replica_id) is replica and replica.leads:
                 self._judge(replica, index, states)
@@ -109,11 +125,11 @@ class Comparison:
             node, on_reply = self._places.node_of(member), partial(answered, member)
             question = _QUESTION.pack(shard, member, index, self._right.get(member, 0))
             if member == replica.replica_id:
-                self.on_asked(self._places.node, question, on_reply)
+                self.on_asked(self._places.node, question, on_reply, tables=tables)
             elif node is None:
                 on_reply(b"")
             else:
-                self._surroundings.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
+                self._surroundings.network.request(node, kind, question, on_reply, deadline_ns)
 
     def _judge(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
         configuration = replica.raft.configuration
@@ -129,10 +145,18 @@ class Comparison:
         differing = sorted(member for member, state in states.items() if state != right)
         if right is None:
             self.undecided[replica.shard] = differing
+        parts = [part for part, (lo, hi) in _PARTS.items() if len({state[lo:hi] for state in states.values()}) > 1]
         self._observer.event(
-            "replicas_differ", shard=replica.shard, index=index, replicas=differing, certain=right is not None
+            "replicas_differ",
+            shard=replica.shard,
+            index=index,
+            replicas=differing,
+            certain=right is not None,
+            parts=parts,
         )
         deadline_ns = self._surroundings.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
+        if "records" in parts and self._places.directory.feature_level >= REPAIR:
+            self.slots.report(replica.shard, index, sorted(states), deadline_ns)
         # This replica last: the verdict may end its leadership.
         for member in sorted(differing, key=lambda member: member == replica.replica_id):
             verdict = _VERDICT.pack(replica.shard, member, index, right is not None)
@@ -144,7 +168,7 @@ class Comparison:
 
     # --- Everybody's part ---------------------------------------------------------------------------------------------
 
-    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond, *, tables: bool = False) -> None:
         """Answers with the replica's state at the named index, as soon as that is applied."""
         del from_node
         shard, replica_id, index, right = _QUESTION.unpack(payload)
@@ -158,9 +182,15 @@ class Comparison:
         if replica.machine.applied_index < index:
             # Not from within apply: the answer may end this replica.
             call_soon = self._surroundings.scheduler.call_soon
-            replica.compare_at = index, lambda machine: call_soon(partial(respond, _state(machine)))
+            replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine, tables)))
         else:
-            respond(_state(replica.machine))
+            respond(self._answer(replica.machine, tables))
+
+    def _answer(self, machine: Machine, tables: bool) -> bytes:
+        if not tables:
+            return _state(machine)
+        self.slots.keep(machine)
+        return _state(machine) + machine.table_hashes()
 
     def on_differs(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """The leader says that a replica of this node differs from others."""

@@ -1,7 +1,7 @@
 """The directory: who is in the cluster, which shard owns which slots, and where its replicas are.
 
-It is *one* document under one key of the catalog (shard 0), so every change of it is one compare-and-swap and every
-node sees either all of a change or nothing. Its epoch is the version of that key: each change adds one.
+It is *one* document in the catalog (shard 0), so every change of it is one compare-and-swap and every
+node sees either all of a change or nothing. Each change adds one to its epoch, and travels as a patch (`directory_patch`).
 
 Rules of this file:
 - pure: documents in, documents out; a change that must not happen raises `PreconditionFailed` and says why;
@@ -9,25 +9,40 @@ Rules of this file:
 - the directory says where to look and what should become so (`cluster_changes`). Who is a member of a group is decided by the
   group's own log, and who owns a slot by the shard's own state machine.
 
-Caveats: the document must fit in one value (`value_bytes_max`): some 3,000 shards of three replicas at 1 MiB.
+Caveat: the whole document is one value in the catalog, of about 250 bytes a shard.
 """
 
 import json
 from dataclasses import asdict, dataclass, field, replace
+from enum import StrEnum
 from itertools import pairwise
 from typing import Any
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE, CLUSTER_SETTINGS, GENERAL_CHANGES, NEWEST
+from raftcache.feature_level import BASE, CLUSTER_SETTINGS, GENERAL_CHANGES, NEWEST, OPS
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import SLOT_COUNT
-from raftcache.node.cluster_changes import Change, decode_change, encode_change
+from raftcache.node.cluster_changes import Change, ReplicaChange, decode_change, encode_change
+from raftcache.node.cluster_settings import ClusterSettings, changed_setting, encode_settings
 from raftcache.node.namespace_list import NamespaceList, decode_namespaces, first_namespaces
+from raftcache.node.ops import Op, decode_op, encode_op, with_ended
+from raftcache.node.placement import Site, spread
+from raftcache.node.restoration import Restoration, Stage
 
 DIRECTORY_KEY = b"directory"
 VOTERS_MAX = 7
 """More voters add latency and no safety that an operator can use; etcd advises at most 7."""
 CATALOG_VOTERS = 3
+
+
+class NodeState(StrEnum):
+    """What operators want of a node. It serves clients in each state. Values are part of the directory's format."""
+
+    ACTIVE = "active"
+    DRAINED = "drained"
+    """Hands its leaderships over, and gets no more replicas."""
+    LEAVING = "leaving"
+    """The same, and an op moves its replicas away."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -39,6 +54,30 @@ class DirectoryNode:
     peer_address: str
     client_address: str
     admin_address: str
+    zone: str = ""
+    rack: str = ""
+    host: str = ""
+    state: NodeState = NodeState.ACTIVE
+    """Not kept below the feature level `OPS`, nor are the labels."""
+
+    @property
+    def site(self) -> Site:
+        return Site(self.zone, self.rack, self.host)
+
+    @property
+    def host_key(self) -> str:
+        """The same for all nodes of a host. A node without that label is a host of its own."""
+        return self.host or f"node {self.node}"
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """Those that it has."""
+        return {name: value for name, value in self.site._asdict().items() if value}
+
+    def labelled(self, labels: dict[str, str]) -> "DirectoryNode":
+        """With these labels; the others stay."""
+        site = Site(**(self.labels | labels))
+        return replace(self, zone=site.zone, rack=site.rack, host=site.host)
 
 
 @dataclass(slots=True, frozen=True)
@@ -71,16 +110,13 @@ class DirectoryShard:
     def voters(self) -> tuple[DirectoryReplica, ...]:
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
-
-@dataclass(slots=True, frozen=True)
-class ClusterSettings:
-    """What operators decide for the whole cluster, while it runs. Each field is a setting of `raftcache cluster set`.
-
-    A node may act by an old copy for a while, so nothing may depend on all nodes changing at once.
-    """
-
-    read_leases: bool = False
-    """Whether leaders answer linearizable reads by their lease, without asking other nodes."""
+    def receiver(self) -> NodeId | None:
+        """The node on which a change is filling a replica."""
+        change = self.change
+        coming = (
+            self.replica(change.incoming) if isinstance(change, ReplicaChange) and change.action != "cancel" else None
+        )
+        return coming.node if coming is not None else None
 
 
 @dataclass(slots=True, frozen=True)
@@ -103,6 +139,38 @@ class Directory:
     """What all nodes of the cluster understand (`feature_level`). It is the document's format, so that an older release refuses
     to read it, and cannot write it back without what it does not know."""
     namespaces: NamespaceList = field(default_factory=first_namespaces)
+    ops: dict[int, Op] = field(default_factory=dict)
+    """By id: the open ones and the history. They share `next_change` with the changes of shards."""
+
+    @property
+    def restoring(self) -> bool:
+        """Whether the cluster is closed to clients."""
+        return any(isinstance(op.goal, Restoration) and op.goal.stage is not Stage.DONE for op in self.ops.values())
+
+    def open_ops(self) -> list[Op]:
+        """The oldest first."""
+        return sorted([op for op in self.ops.values() if op.open], key=lambda op: op.id)
+
+    def with_op(self, op: Op) -> "Directory":
+        """With this op in place of the one of its id; the same directory if they are equal."""
+        if self.ops.get(op.id) == op:
+            return self
+        return replace(self, ops=self.ops | {op.id: op} if op.open else with_ended(self.ops, op))
+
+    def shards_of(self, op: Op) -> list[DirectoryShard]:
+        """The shards that are changing for the op."""
+        return [shard for shard in self.shards.values() if shard.change is not None and shard.change.id == op.id]
+
+    def shards_on(self, nodes: tuple[NodeId, ...]) -> list[DirectoryShard]:
+        """The shards with a replica on any of the nodes."""
+        return [shard for shard in self.shards.values() if any(placed.node in nodes for placed in shard.replicas)]
+
+    def is_active(self, node: NodeId) -> bool:
+        return node in self.nodes and self.nodes[node].state is NodeState.ACTIVE
+
+    def short_name(self, node: NodeId) -> str:
+        """Its name; the id of a node that is not listed."""
+        return self.nodes[node].name if node in self.nodes else str(node)
 
     def with_shard(self, shard: DirectoryShard) -> "Directory":
         """The same directory with this shard, in place of the one of its number."""
@@ -128,15 +196,17 @@ class Directory:
             "cluster": str(self.cluster),
             "next_replica": self.next_replica,
             "session_limits": self.session_limits,
-            "nodes": [asdict(self.nodes[node]) | {"node": str(node)} for node in sorted(self.nodes)],
+            "nodes": [encode_node(self.nodes[node], level) for node in sorted(self.nodes)],
             "shards": [_encode_shard(self.shards[shard], level) for shard in sorted(self.shards)],
         }
         if level >= GENERAL_CHANGES:
             document["next_change"] = self.next_change
         if level >= CLUSTER_SETTINGS:
-            document["settings"] = asdict(self.settings)
+            document["settings"] = encode_settings(self.settings)
         if self.namespaces.epoch:
             document["namespaces"] = self.namespaces.encode()
+        if self.ops:
+            document["ops"] = [encode_op(self.ops[number]) for number in sorted(self.ops)]
         return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
     @staticmethod
@@ -148,7 +218,7 @@ class Directory:
             raise UnsupportedVersion(
                 f"the cluster has feature level {level}, and this release knows up to {NEWEST}: upgrade this node"
             )
-        nodes = [DirectoryNode(**(entry | {"node": NodeId(int(entry["node"]))})) for entry in document["nodes"]]
+        nodes = [decode_node(entry) for entry in document["nodes"]]
         shards = [_decode_shard(entry) for entry in document["shards"]]
         return Directory(
             cluster=ClusterId(int(document["cluster"])),
@@ -161,7 +231,31 @@ class Directory:
             settings=ClusterSettings(**document.get("settings", {})),
             feature_level=level,
             namespaces=decode_namespaces(document.get("namespaces")),
+            ops={entry["id"]: decode_op(entry) for entry in document.get("ops", ())},
         )
+
+
+def encode_node(node: DirectoryNode, level: int) -> dict[str, Any]:
+    """As the directory keeps it at a feature level."""
+    entry = {
+        "node": str(node.node),
+        "name": node.name,
+        "peer_address": node.peer_address,
+        "client_address": node.client_address,
+        "admin_address": node.admin_address,
+    }
+    if level >= OPS:
+        entry |= node.labels
+        if node.state is not NodeState.ACTIVE:
+            entry["state"] = node.state.value
+    return entry
+
+
+def decode_node(entry: dict[str, Any]) -> DirectoryNode:
+    """The inverse of `encode_node`."""
+    return DirectoryNode(
+        **(entry | {"node": NodeId(int(entry["node"])), "state": NodeState(entry.get("state", "active"))})
+    )
 
 
 def _encode_shard(shard: DirectoryShard, level: int) -> dict[str, Any]:
@@ -202,7 +296,7 @@ def first_directory(
     *,
     feature_level: int = NEWEST,
 ) -> Directory:
-    """The plan of `init`: the catalog and `shards` shards, each with up to three voters, spread round-robin.
+    """The plan of `init`: the catalog and `shards` shards, each with up to three voters on different hosts.
 
     Raises: `InvalidRequest` where the number of shards or nodes makes no sense.
     """
@@ -214,13 +308,17 @@ def first_directory(
         raise InvalidRequest("init was given the same node twice: name each node's peer address once")
     ordered = sorted(nodes, key=lambda node: node.node)
     voters = min(CATALOG_VOTERS, len(ordered))
+    sites = {node.node: node.site for node in ordered}
+    if any(any(site) for site in sites.values()):
+        groups = spread(sites, groups=shards + 1, voters=voters)
+    else:
+        groups = [[ordered[(number + k) % len(ordered)].node for k in range(voters)] for number in range(shards + 1)]
     next_replica = 1
     placed: dict[ShardId, DirectoryShard] = {}
     for number, ranges in enumerate([(), *[(pair,) for pair in split_slots(shards)]]):
         members = []
-        for k in range(voters):
-            node = ordered[(number + k) % len(ordered)]
-            members.append(DirectoryReplica(ReplicaId(next_replica), node.node, "voter"))
+        for member in groups[number]:
+            members.append(DirectoryReplica(ReplicaId(next_replica), member, "voter"))
             next_replica += 1
         placed[ShardId(number)] = DirectoryShard(ShardId(number), ranges, tuple(members))
     listed = {node.node: node for node in ordered}
@@ -235,17 +333,22 @@ def first_directory(
     )
 
 
-ON_OFF = {"on": True, "off": False}
 NAME_IT = "start this one with another --name (node.name; without it, a node has its host's name)"
 
 
 def with_node(directory: Directory, node: DirectoryNode) -> Directory:
     """Adds a node, or brings it up to date. Names are unique: commands know nodes by them.
 
+    A listed node keeps its state, and the labels that `node` does not have.
+
     Raises: `PreconditionFailed` where another node has the name. One that is listed already keeps its old name instead, so that
     its addresses are right in any case.
     """
     listed = directory.nodes.get(node.node)
+    if directory.feature_level < OPS:
+        node = replace(node, zone="", rack="", host="")
+    elif listed is not None:
+        node = replace(node.labelled(listed.labels | node.labels), state=listed.state)
     if node.name in (other.name for other in directory.nodes.values() if other.node != node.node):
         if listed is None:
             raise PreconditionFailed(f"the cluster has a node named {node.name} already: {NAME_IT}")
@@ -266,27 +369,9 @@ def with_feature_level(directory: Directory, level: int, *, promised: set[NodeId
 
 
 def with_setting(directory: Directory, name: str, value: str) -> Directory:
-    """Changes one of `ClusterSettings`; `name` and `value` are as operators write them: `read-leases`, `on`.
-
-    Raises: `InvalidRequest` for a setting or value that does not exist; `PreconditionFailed` below its feature level.
-    """
-    known = settings_as_text(directory.settings)
-    if name not in known:
-        raise InvalidRequest(f"there is no setting {name!r}; there are: {', '.join(known)}", metadata={"field": "name"})
-    if value not in ON_OFF:
-        raise InvalidRequest(f"{name} is {' or '.join(ON_OFF)}, not {value!r}", metadata={"field": "value"})
-    if directory.feature_level < CLUSTER_SETTINGS:
-        raise PreconditionFailed(
-            f"{name} needs feature level {CLUSTER_SETTINGS}, and the cluster has {directory.feature_level}: `raftcache upgrade` "
-            "raises it once all nodes run this release"
-        )
-    settings = replace(directory.settings, **{name.replace("-", "_"): ON_OFF[value]})
+    """Changes one of `ClusterSettings`. Raises: as `changed_setting`."""
+    settings = changed_setting(directory.settings, name=name, value=value, level=directory.feature_level)
     return directory if settings == directory.settings else replace(directory, settings=settings)
-
-
-def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
-    """All settings as operators write them."""
-    return {name.replace("_", "-"): "on" if value else "off" for name, value in asdict(settings).items()}
 
 
 def without_node(directory: Directory, node: NodeId) -> Directory:
@@ -297,23 +382,25 @@ def without_node(directory: Directory, node: NodeId) -> Directory:
     if holding:
         name = directory.nodes[node].name
         raise PreconditionFailed(
-            f"node {name} still holds replicas, of shards {_spans(holding)}; move or remove each of them first:\n"
+            f"node {name} still holds replicas, of shards {spans(holding)}; run `raftcache node decommission {name}`, or move each:\n"
             f"  raftcache shard replicas move {holding[0]} {name} TARGET"
         )
     return replace(directory, nodes={n: d for n, d in directory.nodes.items() if n != node})
 
 
-def _spans(ascending: list[ShardId]) -> str:
+def spans(shards: list[ShardId]) -> str:
     """`0-4, 7`: there may be a thousand of them, and an error has room for some lines."""
-    spans: list[tuple[int, int]] = []
-    for number in ascending:
-        first = spans.pop()[0] if spans and spans[-1][1] == number - 1 else number
-        spans.append((first, number))
-    return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in spans)
+    runs: list[tuple[int, int]] = []
+    for number in sorted(shards):
+        first = runs.pop()[0] if runs and runs[-1][1] == number - 1 else number
+        runs.append((first, number))
+    return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in runs)
 
 
 def with_change(directory: Directory, shard: DirectoryShard, change: Change) -> Directory:
-    """`shard` as it is listed from now on, with the change that begins. The change gets its id here."""
+    """`shard` as it is listed from now on, with the change that begins. A change without an op gets its id here."""
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
+    if change.id:
+        return directory.with_shard(replace(shard, change=change))
     allocated = replace(directory, next_change=directory.next_change + 1)
     return allocated.with_shard(replace(shard, change=replace(change, id=directory.next_change)))

@@ -29,22 +29,34 @@ from raftcache.node.agenda import Agenda
 from raftcache.node.allotting import Allotting
 from raftcache.node.answers import OnRequest, as_document, at_once
 from raftcache.node.api import ReplySink, Request
+from raftcache.node.backups import Backups
 from raftcache.node.checkpointing import Checkpointing
 from raftcache.node.comparison import Comparison
 from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.node.directory_copy import DIRECTORY, DirectoryCopy
 from raftcache.node.disk_room import DiskRoom
+from raftcache.node.elections import report_role
 from raftcache.node.eviction import Evictions
 from raftcache.node.expiry import Expiry
 from raftcache.node.kinds import (
     KIND_COMPARE,
+    KIND_COMPARE_TABLES,
+    KIND_COPY,
     KIND_DIFFERS,
+    KIND_ENTRIES,
     KIND_FORWARD,
     KIND_HISTORY,
+    KIND_HOLDINGS,
     KIND_LEADER,
+    KIND_LEADING,
+    KIND_LOAD,
     KIND_NAMESPACES,
+    KIND_PULSE,
     KIND_RANKING,
+    KIND_READ_COPY,
     KIND_READS,
+    KIND_RELEASE_COPY,
+    KIND_SLOT_HASHES,
     KIND_TIME,
     KIND_WATCHED,
     KIND_WILLING,
@@ -52,30 +64,40 @@ from raftcache.node.kinds import (
 from raftcache.node.last_room import Taken
 from raftcache.node.leaderships import Leaderships
 from raftcache.node.lifecycle import Lifecycle
+from raftcache.node.limbo import Limbo
+from raftcache.node.load_reports import LoadReporter
+from raftcache.node.log_repair import LogRepair
 from raftcache.node.namespace_reports import write_reports
 from raftcache.node.node_log import NodeLog
+from raftcache.node.op_queue import OpQueue
 from raftcache.node.own_proposals import OwnProposals
 from raftcache.node.places import Places
+from raftcache.node.planning import Planning
 from raftcache.node.purging import Purging
 from raftcache.node.reads import READ_BYTES_PER_TURN
 from raftcache.node.reconciler import Reconciler
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
 from raftcache.node.router import Router
+from raftcache.node.scrub import Scrub
 from raftcache.node.shared_document import SharedDocument
+from raftcache.node.sleep import Sleep
 from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
+from raftcache.node.succession import Successions
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.timekeeping import Timekeeping
 from raftcache.node.watches import Watches
 from raftcache.raft.messages import (
     Append,
     Heartbeat,
+    HeartbeatReply,
     InstallSnapshot,
     Message,
     Ready,
     Role,
 )
+from raftcache.storage.kept_files import KeptFiles
 from raftcache.storage.wal import Wal
 
 HOUSEKEEPING_TICKS = 10
@@ -95,6 +117,7 @@ class Engine:
         entry: DirectoryNode,
         directory: Directory,
         save_directory: Callable[[Directory], bool],
+        files: KeptFiles,
     ) -> None:
         """`entry`: this node as the directory should have it. `save_directory`: see `DirectoryCopy`."""
         self.settings = surroundings.settings
@@ -113,7 +136,10 @@ class Engine:
         self.expiry = Expiry(surroundings, self.places, self.agenda, self.room, self.requests, self.own_proposals)
         self.leaderships = Leaderships(surroundings, self.places, self.agenda, self.log, self.room)
         self.lifecycle = Lifecycle(surroundings, self.places, self.agenda, self.log, self.requests)
+        self.log_repair = LogRepair(surroundings, self.places, self.log, self.lifecycle)
+        self.limbo = Limbo(surroundings, self.places, self.agenda, self.log, self.lifecycle)
         self.upkeep = StateUpkeep(surroundings, self.places, self.lifecycle)
+        self.backups = Backups(surroundings, self.places, self.upkeep)
         self.evictions = Evictions(
             surroundings, self.places, self.agenda, self.room, self.lifecycle, self.own_proposals
         )
@@ -122,41 +148,61 @@ class Engine:
             surroundings, self.places, self.log, self.lifecycle, self.leaderships, self.snapshots, self.upkeep
         )
         self.comparison = Comparison(surroundings, self.places, self.lifecycle, self.checkpointing)
+        self.scrub = Scrub(surroundings, self.places, self.log, self.lifecycle, self.log_repair, files)
         self.directory_copy = DirectoryCopy(surroundings, self.places, self.lifecycle, save_directory)
         self.shared_directory = SharedDocument(
             DIRECTORY, self.directory_copy, surroundings, self.places, self.router.submit
         )
         self.allotting = Allotting(surroundings, self.places, self.router.submit)
+        self.load_reporter = LoadReporter(surroundings, self.places, self.leaderships, self.log.delay)
+        self.planning = Planning(surroundings, self.places, self.load_reporter, self.shared_directory)
         self.purging = Purging(self.places, self.lifecycle, self.room, self.own_proposals)
         self.reconciler = Reconciler(
             surroundings, self.places, self.agenda, self.lifecycle, self.leaderships, self.shared_directory
         )
+        self.op_queue = OpQueue(surroundings, self.places, self.leaderships, self.shared_directory)
+        self.successions = Successions(surroundings, self.places, self.shared_directory)
         self.watches = Watches(surroundings, self.places, self.agenda, self.router.submit)
-        self.answers: dict[int, OnRequest] = {
-            KIND_FORWARD: self.router.on_forwarded,
-            DIRECTORY.asked: at_once(self.shared_directory.on_asked),
-            DIRECTORY.pushed: at_once(self.shared_directory.on_pushed),
-            KIND_NAMESPACES: as_document(partial(write_reports, self.places, self._clock)),
-            KIND_LEADER: at_once(self.places.on_asked),
-            KIND_WILLING: at_once(self.leaderships.on_standing_asked),
-            KIND_TIME: at_once(self.timekeeping.on_asked),
-            KIND_READS: at_once(self.evictions.reads.on_told),
-            KIND_RANKING: self.evictions.rankings.on_asked,
-            KIND_COMPARE: self.comparison.on_asked,
-            KIND_HISTORY: self.watches.exchange.on_asked,
-            KIND_WATCHED: at_once(self.watches.exchange.on_watched),
-            KIND_DIFFERS: self.comparison.on_differs,
-        }
+        self.sleep = Sleep(surroundings, self.places, self.reconciler)
+        self.answers = self._answers()
         """Which part answers which kind of request between nodes."""
         self.strangers = 0
         """Messages dropped because they name a replica that is not here, or come from the wrong node."""
         self._closed = False
         self._ticks = 0
 
+    def _answers(self) -> dict[int, OnRequest]:
+        return {
+            KIND_FORWARD: self.router.on_forwarded,
+            DIRECTORY.asked: at_once(self.shared_directory.on_asked),
+            DIRECTORY.pushed: at_once(self.shared_directory.on_pushed),
+            KIND_NAMESPACES: as_document(partial(write_reports, self.places, self._clock)),
+            KIND_LEADER: at_once(self.places.on_asked),
+            KIND_LEADING: at_once(self.op_queue.on_leading_asked),
+            KIND_WILLING: at_once(self.leaderships.on_standing_asked),
+            KIND_COPY: as_document(self.backups.on_copy),
+            KIND_READ_COPY: at_once(self.backups.on_read),
+            KIND_RELEASE_COPY: as_document(self.backups.on_release),
+            KIND_LOAD: as_document(self.load_reporter.report),
+            KIND_PULSE: self.sleep.on_pulse,
+            KIND_TIME: at_once(self.timekeeping.on_asked),
+            KIND_READS: at_once(self.evictions.reads.on_told),
+            KIND_HOLDINGS: as_document(self.limbo.on_holdings_asked),
+            KIND_ENTRIES: at_once(self.limbo.on_entries_asked),
+            KIND_RANKING: self.evictions.rankings.on_asked,
+            KIND_COMPARE: self.comparison.on_asked,
+            KIND_COMPARE_TABLES: partial(self.comparison.on_asked, tables=True),
+            KIND_SLOT_HASHES: at_once(self.comparison.slots.on_asked),
+            KIND_HISTORY: self.watches.exchange.on_asked,
+            KIND_WATCHED: at_once(self.watches.exchange.on_watched),
+            KIND_DIFFERS: self.comparison.on_differs,
+        }
+
     # --- Life ---------------------------------------------------------------------------------------------------------
 
     def start(self) -> Iterator[None]:
         """Opens every replica that the log knows, one in each step. Raises: `UnsupportedVersion`: files of a newer release."""
+        self.log_repair.start()
         yield from self.lifecycle.open_all()
         catalog = self.local(CATALOG_SHARD)
         if catalog is not None and catalog.machine is not None:
@@ -172,6 +218,9 @@ class Engine:
         self.log.close()
         self.requests.close()
         self.upkeep.close()
+        self.backups.close()
+        self.scrub.close()
+        self.planning.close()
         self.evictions.rankings.close()
         for replica in self.replicas.values():
             if replica.machine is not None and not replica.stopped:
@@ -254,6 +303,8 @@ class Engine:
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return None
         try:
+            if replica.asleep:
+                replica.wake()
             replica.freshness.wake(now_ns)
             if self.router.lock_waits.unseen and replica.machine is not None:
                 self.router.lock_waits.look(replica.machine)
@@ -270,7 +321,7 @@ class Engine:
             if not leads or replica.unplaced:
                 self.router.take_back(replica)
             if replica.raft.has_ready():
-                ready = self._ready_of(replica)
+                ready = replica.raft.ready()
                 for message in ready.messages:
                     self._send(replica, message)
                 if ready.snapshot is not None:
@@ -281,6 +332,7 @@ class Engine:
                     replica.time.appended(ready.entries, replica.raft.term, now_ns)
                 self.log.add(replica, ready)
             if replica.raft.role is not replica.known_role:
+                report_role(replica, self.places, self._observer)
                 replica.known_role = replica.raft.role
                 replica.elections += replica.known_role is Role.CANDIDATE
                 replica.led_since_ns = now_ns
@@ -290,17 +342,8 @@ class Engine:
             self.lifecycle.on_error(replica, error)
         return ready
 
-    def _ready_of(self, replica: Replica) -> Ready:
-        """The next `Ready`. The core reads the log for followers, and may find damage there.
-
-        This version does not repair a log: the process ends, and recovery at the next start names the damage.
-        """
-        try:
-            return replica.raft.ready()
-        except Corruption as damage:
-            self._fatal(f"the log of shard {replica.shard}: {damage}")
-
     def _on_leader_change(self, replica: Replica) -> None:
+        replica.last_leader = replica.known_leader or replica.last_leader
         replica.known_leader = replica.raft.leader
         replica.leader_changes += 1
         self._observer.event("leader_changed", shard=replica.shard, term=replica.raft.term, leader=replica.raft.leader)
@@ -312,7 +355,8 @@ class Engine:
         served = 0
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return served
-        before, started_ns = replica.commands_applied, self._clock.monotonic_ns()
+        applies = ready is not None and len(ready.committed) > 0
+        before, started_ns = replica.commands_applied, self._clock.monotonic_ns() if applies else 0
         unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
         try:
             if ready is not None:
@@ -323,7 +367,7 @@ class Engine:
             self.evictions.served(replica)
             if replica.leads and not replica.knows_time:
                 self.timekeeping.begin(replica)
-            if ready is not None and ready.committed:
+            if applies:
                 self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - before)
                 self.upkeep.applied(replica, unstored_bytes)
                 self.router.lock_waits.applied(replica)
@@ -382,8 +426,12 @@ class Engine:
             if replica is None or replica.shard != shard or not self.places.comes_from(message.from_, from_node):
                 self.strangers += 1
                 continue
-            if replica.stopped:
+            if replica.stopped or (message.to in self.log.backlogged and isinstance(message, Append)):
                 continue
+            if replica.asleep:
+                if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
+                    continue  # to its last heartbeat
+                replica.wake()
             try:
                 replica.raft.step(message, now_ns)
                 if (isinstance(message, Append) and message.commit) or (
@@ -407,19 +455,24 @@ class Engine:
             if replica.leads:
                 for peer in replica.raft.progress:
                     if self.places.node_of(peer) == node:
+                        if replica.raft.progress[peer].answers:
+                            # Only a leader that is awake ends the probing that begins here (CockroachDB #103828).
+                            replica.wake()
                         replica.raft.report_unreachable(peer)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """One tick of Raft time for every replica, and the node's housekeeping."""
+        """One tick of Raft time for every replica that is awake, and the node's housekeeping."""
         if self._closed:
             return
         self._ticks += 1
         now_ns = self._clock.monotonic_ns()
         log_hangs = self.log.delay.hangs()
         late = self.requests.expire(now_ns)
-        for replica in list(self.replicas.values()):
+        self.sleep.tick(now_ns, log_hangs=log_hangs)
+        self.places.ticks = self._ticks
+        for replica in list(self.places.awake.values()):
             if replica.stopped:
                 continue
             try:
@@ -441,6 +494,7 @@ class Engine:
         self.expiry.tick()
         self.evictions.tick()
         self.router.tick(now_ns)
+        self.room.check_memory()
         self.log.tick()
         if self._ticks % HOUSEKEEPING_TICKS == 0:
             self.network.greet(node for node in self.directory.nodes if node != self.places.node)
@@ -449,14 +503,22 @@ class Engine:
             self.log.keep_house()
             self.watches.histories.keep_house()
             self.directory_copy.keep_house()
+        self.log_repair.tick()
+        self.limbo.tick()
         self.lifecycle.tick()
         self.checkpointing.tick()
         self.comparison.tick()
+        self.scrub.tick()
         self.leaderships.tick()
         self.watches.tick()
         self.reconciler.tick()
+        self.op_queue.tick()
+        self.successions.tick()
         self.allotting.tick()
+        self.load_reporter.tick()
+        self.planning.tick()
         self.purging.tick()
+        self.backups.tick()
         self.shared_directory.tick()
         self.agenda.wake()
 

@@ -90,7 +90,7 @@ class Evictions:
         self.rankings.tick()
         self.reads.tick()
         self._pressures = {name: each for name, each in self._pressures.items() if self._evicts(*name)}
-        for replica in list(self._places.replicas.values()):
+        for replica in self._places.tended():
             machine = replica.machine
             if machine is not None and not replica.stopped and (machine.namespaces.evicting or machine.table.rankings):
                 try:
@@ -129,7 +129,7 @@ class Evictions:
         exhausted = namespaces.activity[namespace].exhausted
         pressure.base_keys = max(share.keys_max, min(pressure.base_keys, used.keys))
         pressure.base_bytes = max(share.bytes_max, min(pressure.base_bytes, used.record_bytes))
-        if not (exhausted or namespaces.is_over(namespace)) or self._room.refusing_deletes:
+        if not (exhausted or namespaces.is_over(namespace)) or self._room.refusal_of_deletes(replica):
             pressure.more = pressure.short = False
             return False
         grown_keys, grown_bytes = used.keys - pressure.base_keys, used.record_bytes - pressure.base_bytes

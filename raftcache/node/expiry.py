@@ -15,13 +15,15 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.kv.leases import LEASES
+from raftcache.kv.machine import Machine
 from raftcache.kv.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
 from raftcache.node.agenda import Agenda
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.own_proposals import OwnProposals
-from raftcache.node.places import Places
+from raftcache.node.places import TEND_EVERY_TICKS, Places
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
+from raftcache.node.settings import MS
 from raftcache.node.surroundings import Surroundings
 
 KEYS_PER_ENTRY: Final = 64
@@ -32,7 +34,10 @@ RENEWALS_PER_ENTRY: Final = 256
 REMOVALS_PER_TICK: Final = 512
 """Of all shards that a node leads: a million keys that expire together are gone after 200 s."""
 TELL_TIME_EVERY_MS: Final = 10_000
-"""In an idle shard with keys that expire. Restarted replicas learn the time from it, and the log a wall clock that was set."""
+"""In an idle shard with keys that expire. Restarted replicas learn the time from it, and the log a wall clock that was set.
+A shard that sleeps tells it only for these two reasons, and when a voter's estimate has strayed (`timekeeping`)."""
+DAY_AHEAD_MS_MAX: Final = 1_000
+"""So far the log's time of day may be ahead while a shard sleeps. After an outage keys expire that much later."""
 
 
 @dataclass(slots=True)
@@ -68,6 +73,9 @@ class Expiry:
         self._proposals = proposals
         self._removals: dict[Replica, Removal] = {}
         self._renewing: set[Replica] = set()
+        self._due_soon: list[Replica] = []
+        """Leaders with a key that may expire before they are tended again, should they sleep."""
+        self._soon_ms = 2 * TEND_EVERY_TICKS * surroundings.settings.tick_ns // MS
 
     # --- Removal ------------------------------------------------------------------------------------------------------
 
@@ -75,20 +83,25 @@ class Expiry:
         """Deals out this tick's allowance, and begins to use it."""
         before, self._removals = self._removals, {}
         now_ns, shards_due = self._clock.monotonic_ns(), 0
-        for replica in self._places.replicas.values():
+        sleepers, self._due_soon = [replica for replica in self._due_soon if replica.asleep], []
+        for replica in dict.fromkeys(self._places.tended() + sleepers):
             machine = replica.machine
             if machine is not None and machine.expiring and replica.knows_time:
                 added = machine.expiries.added
                 removal = self._removals[replica] = before.get(replica) or Removal(added)
                 removal.allowance, removal.added = max(0, added - removal.added), added
-                shards_due += bool(machine.expiries.due(replica.time.now_ms(now_ns)))
+                if machine.expiries.due(replica.time.now_ms(now_ns) + self._soon_ms):
+                    self._due_soon.append(replica)
+                    shards_due += bool(machine.expiries.due(replica.time.now_ms(now_ns)))
         for replica, removal in self._removals.items():
             removal.allowance += max(1, REMOVALS_PER_TICK // max(1, shards_due))
             self._remove_some(replica, removal)
 
     def _remove_some(self, replica: Replica, removal: Removal) -> None:
         machine = replica.machine
-        if machine is None or removal.in_flight or not removal.allowance or not replica.knows_time or self._no_room():
+        if machine is None or removal.in_flight or not removal.allowance or not replica.knows_time:
+            return
+        if self._room.refusal_of_deletes(replica):
             return
         now_ms = replica.time.now_ms(self._clock.monotonic_ns())
         expire = Expire(replica.raft.term, [])
@@ -99,20 +112,27 @@ class Expiry:
             used = machine.namespaces.usage(expire.namespace)
             most = min(most, used.keys_within(BYTES_PER_ENTRY))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
-        elif now_ms - machine.clock_ms < TELL_TIME_EVERY_MS:
+        elif now_ms - machine.clock_ms < TELL_TIME_EVERY_MS or (
+            replica.asleep and self._log_knows_day(replica, machine)
+        ):
             return
         removal.allowance -= len(expire.keys)
         removal.entries += 1
         removal.in_flight = True
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
 
+    def _log_knows_day(self, replica: Replica, machine: Machine) -> bool:
+        """Whether the time of day of the last entry, carried on, is still that of the wall clocks."""
+        now_ns = self._clock.monotonic_ns()
+        carried_ms = machine.time_of_day_ms + replica.time.now_ms(now_ns) - machine.clock_ms
+        earliest_ms, latest_ms = replica.time.time_of_day(now_ns)
+        # Behind them, it would make an outage look longer than it was, and keys would expire early.
+        return earliest_ms <= carried_ms + 1 < latest_ms + DAY_AHEAD_MS_MAX
+
     def _on_removed(self, replica: Replica, removal: Removal, outcome: Result | RaftCacheError) -> None:
         removal.in_flight = False
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica, removal)
-
-    def _no_room(self) -> str:
-        return self._room.refusing if self._room.refusing_deletes else ""
 
     # --- Held reads ---------------------------------------------------------------------------------------------------
 
@@ -124,7 +144,7 @@ class Expiry:
         namespace = next((name[0] for name in held if name is not None), DEFAULT_NAMESPACE)
         names = [name for name in held if name is None or name[0] == namespace][:RENEWALS_PER_ENTRY]
         self._renewing.add(replica)
-        if full := self._no_room():
+        if full := self._room.refusal_of_deletes(replica):
             self._on_renewed(replica, names, StorageFull(full))
         else:
             renew = Renew(replica.raft.term, [name[1] for name in names if name is not None], namespace)

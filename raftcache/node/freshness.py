@@ -15,6 +15,7 @@ ends it then). So do followers that hear only this leader.
 """
 
 import contextlib
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import Overloaded, Unavailable
@@ -45,6 +46,8 @@ class Freshness:
         """The process was paused, and no read index has been confirmed since."""
         self._asked_ns = 0
         """When that read index was asked for; 0: not yet."""
+        self._vouched_ns: Callable[[], int] | None = None
+        """Stands for `level_ns` while the replica sleeps."""
 
     def heard(self, commit: Index, term: Term, now_ns: int) -> None:
         """A message brought the leader's own commit index."""
@@ -76,8 +79,20 @@ class Freshness:
 
     def age_ms(self, now_ns: int) -> int:
         """How long ago the replica last knew that it was level."""
+        if self._vouched_ns is not None:
+            return (now_ns - self._vouched_ns()) // MS
         self._look_up(now_ns)
         return AGE_UNKNOWN_MS if self.level_ns is None else (now_ns - self.level_ns) // MS
+
+    def sleep(self, vouched_ns: Callable[[], int]) -> None:
+        """The replica is level, and falls asleep. `vouched_ns` tells until when it has stayed level."""
+        self._vouched_ns = vouched_ns
+
+    def resume(self, *, running_ns: int, now_ns: int) -> None:
+        """Its sleep ends. `running_ns`: when the process was last seen running; sleep itself is no pause."""
+        assert self._vouched_ns is not None, f"replica {self._raft.id} does not sleep"
+        self.level_ns, self._vouched_ns, self._awake_ns = self._vouched_ns(), None, running_ns
+        self.wake(now_ns)
 
     def wake(self, now_ns: int) -> None:
         """Notices that the process was paused. Called before anything is sent or believed."""

@@ -101,6 +101,19 @@ class History:
                 size += _data_bytes(change)
         return page
 
+    def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
+        """Whether one of the keys was put after its revision, or the history is too short to tell."""
+        after, keys = min(since.values()), set(since)
+        if after < self.floor:
+            return True
+        for chunk in self._chunks:
+            if chunk.revisions[-1] > after and not keys.isdisjoint(chunk.keys):
+                for change in chunk:
+                    ours = change.key in keys and change.namespace == namespace
+                    if ours and change.kind is ChangeKind.PUT and change.revision > since[change.key]:
+                        return True
+        return False
+
     def _since(self, after: int) -> Iterator[Change]:
         first = bisect_right(self._chunks, after, key=lambda chunk: chunk.revisions[-1])
         for chunk in self._chunks[first:]:
@@ -124,10 +137,10 @@ class Histories:
         self._by_shard: dict[ShardId, History] = {}
 
     def follow(self, replica: Replica) -> None:
-        """Begins a history if the replica has a new machine. Called before it applies anything."""
+        """Begins a history if the replica has a new machine, or a restore has raised its revision. Called before it applies anything."""
         shard, machine = replica.shard, replica.machine
         known = self._by_shard.get(shard)
-        if known is not None and known.machine is machine:
+        if known is not None and known.machine is machine and known.floor >= known.machine.table.compacted:
             return
         if machine is not None and shard != CATALOG_SHARD and self._places.local(shard) is replica:
             self._begin(shard, machine)
@@ -150,6 +163,10 @@ class Histories:
             return None
         self.follow(replica)
         return self._by_shard.get(shard) if self.age_ns(shard) <= self.silence_ns else None
+
+    def of(self, shard: ShardId) -> History | None:
+        """The shard's history, however far behind the replica here is."""
+        return self._by_shard.get(shard)
 
     def age_ns(self, shard: ShardId) -> int:
         """How long ago the replica here last knew that it lacked no write."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, Protocol
 
 from raftcache.errors import (
@@ -42,14 +42,17 @@ from raftcache.node.kinds import (
     KIND_IDENTIFY,
     KIND_INIT,
     KIND_JOIN,
+    KIND_RELAY,
     KIND_REQUIRE_LEVEL,
     KIND_STATUS,
     KIND_TRANSFER,
     KINDS_WITHOUT_CLUSTER,
 )
+from raftcache.node.relay import Relay
 from raftcache.node.shared_document import unpack
 from raftcache.node.status import local_status
 from raftcache.node.surroundings import Surroundings
+from raftcache.storage.kept_files import KeptFiles
 from raftcache.storage.lives import Lives
 from raftcache.storage.wal import Wal
 
@@ -64,6 +67,9 @@ class Home(Protocol):
 
     @property
     def lives(self) -> Lives: ...
+
+    @property
+    def files(self) -> KeptFiles: ...
 
     def load_directory(self) -> Directory | None: ...
     def save_directory(self, directory: Directory) -> bool:
@@ -96,10 +102,11 @@ class Host:
         entry: DirectoryNode,
         version: str,
         build: str,
-        notices: Callable[[], dict[str, list[str]]] = dict,
+        notices: Callable[[], dict[str, Any]] = dict,
+        siblings: Sequence[str] = (),
     ) -> None:
         """`entry`: this node as the directory should have it. `notices`: sentences for operators, under `notices` and
-        `problems`."""
+        `problems`, with their `codes` and `since` when; see `problems`. `siblings`: see `Identified`."""
         self.node = entry.node
         self.cluster = home.cluster
         self.surroundings = surroundings
@@ -112,11 +119,15 @@ class Host:
         self.moved = False
         """This process has another address than the directory lists for the node."""
         self.entry = entry
+        self.siblings = tuple(siblings)
         self._version = version
         self._build = build
+        self._started_ms = self.clock.wall_ms()
         self._home = home
         self._notices = notices
+        self.relay = Relay(self.node, surroundings, self.running)
         self._answers: dict[int, OnRequest] = {
+            KIND_RELAY: self.relay.on_request,
             KIND_FORWARD: self._refuse_forwarded,
             KIND_STATUS: as_document(self._status),
             KIND_TRANSFER: as_document(self._transfer),
@@ -155,7 +166,12 @@ class Host:
             lambda: directory.feature_level if self.engine is None else self.engine.feature_level,
         )
         engine = Engine(
-            self.surroundings, wal, entry=self.entry, directory=directory, save_directory=self._home.save_directory
+            self.surroundings,
+            wal,
+            entry=self.entry,
+            directory=directory,
+            save_directory=self._home.save_directory,
+            files=self._home.files,
         )
         yield from engine.start()
         self.engine = engine
@@ -174,7 +190,7 @@ class Host:
         if self.engine is None:
             return (
                 "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
-                "or `raftcache node join` against a running cluster"
+                "or `raftcache node join` or `raftcache node replace` against a running cluster"
             )
         if self.engine.places.removed:
             return (
@@ -213,6 +229,10 @@ class Host:
 
     # --- What other nodes ask -----------------------------------------------------------------------------------------
 
+    def answer(self, kind: int, on_request: OnRequest) -> None:
+        """Leaves a kind of request to a part of the process outside the engine."""
+        self._answers[kind] = on_request
+
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
         """Answers a request of a node, this one included; see `answers`. A malformed request is reported and gets an empty answer."""
         answer = self._answers.get(kind)
@@ -237,7 +257,13 @@ class Host:
         status = local_status(
             self.running(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
         )
-        return status | self._notices()
+        status["started_ms"] = self._started_ms
+        status |= self._notices()
+        engine = self.running()
+        coded = dict.fromkeys(engine.scrub.notices(), "damage_found")
+        coded |= dict.fromkeys(engine.planning.notices(), "not_healing")
+        status["codes"] = status.get("codes", {}) | coded
+        return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
 
     def _transfer(self, payload: bytes) -> dict[str, Any]:
         return self.running().leaderships.on_transfer_asked(json.loads(payload))
@@ -258,18 +284,31 @@ class Host:
             "plan": "" if plan is None or plan.cluster != self.cluster else plan.encode().decode(),
             "node": str(entry.node),
             "cluster": str(self.cluster or 0),
+            "siblings": list(self.siblings),
             "name": entry.name,
             "peer_address": entry.peer_address,
             "client_address": entry.client_address,
             "admin_address": entry.admin_address,
             "feature_level": NEWEST,
+            "labels": entry.labels,
+            "cores": self.surroundings.cores,
+            "realm": self.surroundings.realm,
         }
 
     # --- Into a cluster -----------------------------------------------------------------------------------------------
 
     def _on_init(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Becomes a first member. Makes one replica per turn of the loop: many take seconds, and peers must be heard meanwhile."""
+        """Becomes a first member."""
         del from_node
+        try:
+            plan = Directory.decode(payload, 1)
+        except (RaftCacheError, ValueError, KeyError, TypeError, AttributeError) as error:
+            respond(wrap_error(error if isinstance(error, RaftCacheError) else InvalidRequest(f"no plan: {error!r}")))
+        else:
+            self.finish_init(self.init_steps(plan), respond)
+
+    def finish_init(self, steps: Iterator[None], respond: Respond) -> None:
+        """Takes the rest of `init_steps`, one per turn of the loop: many take seconds, and peers must be heard meanwhile."""
 
         def step() -> None:
             try:
@@ -281,15 +320,11 @@ class Host:
             else:
                 self.surroundings.scheduler.call_soon(step)
 
-        try:
-            steps = self.init_steps(Directory.decode(payload, 1))
-        except (RaftCacheError, ValueError, KeyError, TypeError, AttributeError) as error:
-            respond(wrap_error(error if isinstance(error, RaftCacheError) else InvalidRequest(f"no plan: {error!r}")))
-        else:
-            step()
+        step()
 
-    def init_steps(self, plan: Directory) -> Iterator[None]:
-        """Makes this node a first member of the plan's cluster, one replica in each step.
+    def init_steps(self, plan: Directory) -> Generator[None, None, None]:
+        """Makes this node a first member of the plan's cluster. The first steps create one replica each and commit to nothing:
+        until the next one, the caller may give up by throwing an error into it.
 
         Raises: `PreconditionFailed`, `InvalidRequest`, `Unavailable` (another `init` is in progress).
         """

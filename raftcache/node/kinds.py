@@ -41,5 +41,33 @@ KIND_READS = 32
 """These keys were read here (`shared_reads`). Answered by nothing."""
 KIND_RANKING = 33
 """In which order would you evict the keys of this namespace? Answered page by page (`rankings`)."""
+KIND_HOLDINGS = 34
+"""My log is damaged: which entries does your replica hold? JSON; see `limbo`."""
+KIND_ENTRIES = 35
+"""Give me these entries of your replica (`limbo`)."""
+KIND_COMPARE_TABLES = 38
+"""`KIND_COMPARE` from the feature level `REPAIR` on: the answer covers every table."""
+KIND_SLOT_HASHES = 39
+"""What were the hashes of your slots at that comparison? See `differing_slots`."""
+KIND_COPY = 44
+"""Copy your state of this shard for a backup; is the copy made? JSON; see `backups`."""
+KIND_READ_COPY = 45
+"""Give me the bytes of that copy at this offset."""
+KIND_RELEASE_COPY = 46
+"""Free that copy. JSON."""
+KIND_RELAY = 51
+"""From a front to the same front of another node; see `relay`."""
+KIND_LEADING = 56
+"""How many shards do you lead? Answered by nothing until the node knows the op with this id (`op_queue`)."""
+KIND_LOAD = 60
+"""How busy, full and well are you, and the shards that you lead? JSON; see `load_reports`."""
+KIND_PULSE = 68
+"""These groups sleep, and I still lead them. See `pulses`."""
+KIND_EVENTS = 76
+"""Which events of your journal match this `EventFilter`? JSON. Releases before 0.3.0 refuse it."""
+KIND_KEEP_EVENTS = 77
+"""Keep these events. JSON; see `event_copies`."""
+KIND_EXAMINE = 78
+"""What are the `Facts` about you and your machine? JSON."""
 
 KINDS_WITHOUT_CLUSTER = range(16, 32)

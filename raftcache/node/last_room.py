@@ -53,6 +53,17 @@ def without_old_promises(held: Sequence[Taken]) -> list[Taken]:
     return kept[::-1]
 
 
+def backlogged(waiting: Sequence[Taken], bytes_max: int) -> set[ReplicaId]:
+    """If more than `bytes_max` of entries wait: the replicas that have more than their share of them."""
+    sizes: dict[ReplicaId, int] = {}
+    for replica, ready in waiting:
+        for entry in ready.entries:
+            sizes[replica.replica_id] = sizes.get(replica.replica_id, 0) + len(entry.data) + ENTRY_BYTES
+    if sum(sizes.values()) <= bytes_max:
+        return set()
+    return {key for key, size in sizes.items() if size * len(sizes) > bytes_max}
+
+
 def _speaks_of_the_log(message: Message) -> bool:
     return isinstance(message, RequestVote) or (isinstance(message, AppendReply) and not message.rejected)
 

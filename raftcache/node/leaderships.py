@@ -1,7 +1,7 @@
 """Where the leaderships of this node's replicas go.
 
     home      to the shard's preferred replica, so that leaders are spread over the nodes and return after a restart
-    away      to a node with a better disk, while the disk here is full or slow
+    away      to a node with a better disk, while the disk here is full or slow; to any active node, while this one is drained
     drain     to any other voter, because this node is leaving
 
 Rules of this file:
@@ -15,14 +15,15 @@ from functools import partial
 from typing import Any
 
 from raftcache.errors import PreconditionFailed, RaftCacheError
+from raftcache.feature_level import REPAIR
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.agenda import Agenda
-from raftcache.node.directory import DirectoryShard
+from raftcache.node.directory import DirectoryShard, NodeState
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.kinds import KIND_WILLING
-from raftcache.node.log_delay import SLOW_NS, goes_home, leaves
+from raftcache.node.log_delay import SLOW_NS, goes_home, leaves, outpaces
 from raftcache.node.node_log import NodeLog
-from raftcache.node.places import Places
+from raftcache.node.places import TEND_EVERY_TICKS, Places
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.node.standing import UNHEARD, Majorities, Standing
@@ -38,6 +39,10 @@ UNWILLING_TICKS = 150
 """A node that did not want to lead is asked again after 15 s. By then it has left, or has room again."""
 HAND_OFF_EVERY_TICKS = 2
 """Between two rounds of asking who takes the leaderships that leave a bad disk."""
+DRAINED_EVERY_TICKS = 5 * HAND_OFF_EVERY_TICKS
+"""A node may stay drained for days, and its leaders serve well: it looks for them once a second."""
+OUTPACED_TICKS = 3
+"""For so long a log is outpaced before its leaderships leave. With the syncs that show it, this fits into an election timeout."""
 DRAINS_MAX = 3
 """A leadership that has come back this often comes from nodes that are leaving as well. It stays until this node ends."""
 
@@ -57,9 +62,10 @@ class Leaderships:
         self._agenda = agenda
         self._delay = log.delay
         self._room = room
-        self._majorities = Majorities(surroundings, places, agenda)
+        self._majorities = Majorities(surroundings, places, agenda, room)
         self._ticks = 0
         self._disk_slow = False
+        self._outpaced_ticks = 0
         self._asking_home = False
         """A node is being asked whether a leadership may go home to it."""
         self._unwilling: dict[NodeId, int] = {}
@@ -69,32 +75,44 @@ class Leaderships:
 
     @property
     def welcome(self) -> bool:
-        """Whether leaderships may come here. Not while the node is leaving or refuses writes."""
-        return not self.draining and not self._room.refusing
+        """Whether leaderships may come here. Not while the node is leaving, is drained or refuses writes."""
+        return not self.draining and not self._room.refusing and not self._drained_node(self._places.node)
+
+    def full_nodes(self) -> set[NodeId]:
+        """The nodes that refuse writes, as they said last."""
+        others = {node for node, there in self._majorities.told.items() if not there.has_room}
+        return others | {self._places.node} if self._room.refusing else others
+
+    def _drained_node(self, node: NodeId | None) -> bool:
+        listed = self._places.directory.nodes
+        return node is not None and node in listed and listed[node].state is not NodeState.ACTIVE
 
     def tick(self) -> None:
         """Asks how the other nodes stand, and moves leaderships by what they say."""
         self._ticks += 1
         self._majorities.tick()
+        self._compare_pace()
         self._leave_bad_disk()
         if self._ticks % HOME_EVERY_TICKS == 0 and not self.draining:
             self._send_home()
 
-    def transfer(self, replica: Replica, to: ReplicaId = NO_REPLICA) -> ReplicaId:
+    def transfer(self, replica: Replica, to: ReplicaId = NO_REPLICA, *, reason: str = "") -> ReplicaId:
         """Hands leadership to `to`, or to the most up-to-date connected voter. Returns whom; 0 = there is nobody.
 
         Raises: `PreconditionFailed` where `to` cannot lead.
         """
         if to == NO_REPLICA:
             candidates = [
-                (progress.match, -peer)
+                (not self._drained_node(self._places.node_of(peer)), progress.match, -peer)
                 for peer, progress in replica.raft.progress.items()
                 if replica.raft.may_take_over(peer)
             ]
             if not candidates:
                 return NO_REPLICA
-            to = ReplicaId(-max(candidates)[1])
+            to = ReplicaId(-max(candidates)[2])
         replica.raft.transfer_leadership(to)
+        name = self._places.node_name_of(to)
+        self._surroundings.observer.event("leader_handing_over", shard=replica.shard, to=name, reason=reason)
         self._agenda.touch(replica)
         return to
 
@@ -112,12 +130,14 @@ class Leaderships:
                 raise PreconditionFailed(
                     f"node {directory.name_of(target)} has no voter of shard {shard} to hand over to"
                 )
+            if self._drained_node(target):
+                raise PreconditionFailed(f"node {directory.name_of(target)} is drained or leaving, and leads nothing")
             to = placed.replica
             if to != replica.replica_id and not replica.raft.may_take_over(to):
                 raise PreconditionFailed(
                     f"the replica of shard {shard} on node {directory.name_of(target)} is down or waits for a snapshot"
                 )
-        to = self.transfer(replica, to)
+        to = self.transfer(replica, to, reason="an operator asked")
         if to == NO_REPLICA:
             raise PreconditionFailed(f"shard {shard} has no other live voter to hand over to")
         return {"to": to}
@@ -134,7 +154,7 @@ class Leaderships:
                     continue
                 left += 1
                 if replica.raft.lead_transferee == NO_REPLICA:
-                    self.transfer(replica)
+                    self.transfer(replica, reason="this node is stopping")
         return left
 
     # --- Home -----------------------------------------------------------------------------------------------------------
@@ -150,9 +170,10 @@ class Leaderships:
             return
         places = self._places
         self._unwilling = {node: until for node, until in self._unwilling.items() if until > self._ticks}
-        for shard in places.directory.shards.values():
-            replica = places.local(shard.shard)
-            if replica is None or not self._may_go_home(replica, shard):
+        in_turn = places.in_turn(self._ticks // HOME_EVERY_TICKS, TEND_EVERY_TICKS // HOME_EVERY_TICKS)
+        for replica in sorted([*places.awake.values(), *in_turn], key=lambda each: each.shard):
+            shard = places.directory.shards.get(replica.shard)
+            if shard is None or not self._may_go_home(replica, shard):
                 continue
             node, preferred = shard.replicas[0].node, shard.replicas[0].replica
             if node in self._unwilling:
@@ -187,9 +208,18 @@ class Leaderships:
             return
         if self._may_go_home(replica, shard):
             replica.sent_home_ns = self._surroundings.clock.monotonic_ns()
-            self.transfer(replica, preferred)
+            self.transfer(replica, preferred, reason="that is the preferred node")
 
     # --- Away from a disk that is full or slow ----------------------------------------------------------------------------
+
+    def _compare_pace(self) -> None:
+        here_ns, network = self._delay.steady_ns(), self._surroundings.network
+        outpaced = any(
+            outpaces(there.delays, slow_ns=here_ns) and network.connected(node)
+            for node, there in self._majorities.told.items()
+        )
+        self._outpaced_ticks = self._outpaced_ticks + 1 if outpaced else 0
+        self._delay.outpaced = self._outpaced_ticks >= OUTPACED_TICKS
 
     def _leave_bad_disk(self) -> None:
         """While the disk here is full or slow, every leadership goes to a voter on a better one.
@@ -200,7 +230,11 @@ class Leaderships:
         if slow is not self._disk_slow:
             self._disk_slow = slow
             self._surroundings.observer.event("disk_slow" if slow else "disk_fast", took_ms=self._delay.now_ns() // MS)
-        if not (slow or self._room.refusing) or self._ticks % HAND_OFF_EVERY_TICKS:
+        drained = self._ticks % DRAINED_EVERY_TICKS == 0 and self._drained_node(self._places.node)
+        if not (slow or self._room.refusing or drained) or self._ticks % HAND_OFF_EVERY_TICKS:
+            return
+        others = [node for node in self._places.directory.nodes if node != self._places.node]
+        if not any(self._better_off(self._majorities.told.get(node, UNHEARD)) for node in others):
             return
         for replica in self._places.replicas.values():
             if not replica.leads or replica.raft.lead_transferee != NO_REPLICA:
@@ -209,7 +243,7 @@ class Leaderships:
                 node = self._places.node_of(peer)
                 if node is None or not self._better_off(self._majorities.told.get(node, UNHEARD)):
                     continue
-                if replica.raft.may_take_over(peer):
+                if replica.raft.may_take_over(peer) and not self._drained_node(node):
                     self._ask(node, peer, partial(self._on_taker, replica, peer))
 
     def _on_taker(self, replica: Replica, peer: ReplicaId, answer: bytes | RaftCacheError) -> None:
@@ -222,11 +256,14 @@ class Leaderships:
             return
         # The first who wants it gets it.
         if replica.leads and replica.raft.lead_transferee == NO_REPLICA and replica.raft.may_take_over(peer):
-            self.transfer(replica, peer)
+            state = "drained" if self._drained_node(self._places.node) else "slow"
+            self.transfer(replica, peer, reason=self._room.refusing or f"this node is {state}")
 
     def _better_off(self, there: Standing) -> bool:
         """Whether leaderships are better off on a node that stands so than on this one."""
         faster = leaves(here_ns=self._delay.now_ns(), there_ns=there.delays.now_ns)
+        if self._delay.outpaced and not faster:
+            faster = outpaces(there.delays, slow_ns=self._delay.steady_ns())
         return there.has_room and (faster or not self.welcome)
 
     # --- What other nodes ask ---------------------------------------------------------------------------------------------
@@ -241,5 +278,7 @@ class Leaderships:
         if not payload:
             return b"\1" if self.welcome and self._delay.worst_ns() < SLOW_NS else b"\0"
         replica = self._places.replicas.get(ReplicaId(_REPLICA.unpack_from(payload)[0]))
-        able = replica is not None and not replica.stopped and replica.raft.promotable()
-        return Standing(able and self.welcome, self._delay.told(), not self._room.refusing).encode()
+        able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.replaying
+        room = self._room
+        standing = Standing(able and self.welcome, self._delay.told(), not room.refusing, not room.refusing_deletes)
+        return standing.encode(whole=self._places.directory.feature_level >= REPAIR)

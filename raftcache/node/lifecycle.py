@@ -17,6 +17,7 @@ Rules of this file:
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from raftcache.errors import Corruption, StorageFull, Unavailable, UnsupportedVersion
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
@@ -33,7 +34,8 @@ from raftcache.node.requests import Requests
 from raftcache.node.surroundings import Surroundings
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft, RaftConfig
-from raftcache.raft.messages import Configuration
+from raftcache.raft.messages import Configuration, SnapshotMeta
+from raftcache.storage.checkpoints import SyncFailed
 from raftcache.storage.state import StateLost, StateStore
 from raftcache.storage.wal import ReplicaLog, ReplicaWrite
 
@@ -73,7 +75,7 @@ class Lifecycle:
         self._requests = requests
         self._ticks = 0
         self._losses: dict[ReplicaId, tuple[Index, int]] = {}
-        """The applied index when the state was last given up, and how often in a row it had not grown."""
+        """The highest applied index at which the state was given up, and how often in a row it had not grown."""
         self._due: dict[ReplicaId, int] = {}
         """Stopped replicas, and the tick at which each is rebuilt."""
         self._unmatched = False
@@ -115,6 +117,17 @@ class Lifecycle:
             if replica.raft.leader == NO_REPLICA and replica.replica_id not in self._departures.staying
         ]
 
+    def catching_up(self) -> list[ShardId]:
+        """The shards whose voter on this node follows a leader, and has not been level with one since it was opened."""
+        return [
+            replica.shard
+            for replica in self._places.replicas.values()
+            if replica.freshness.level_ns is None
+            and replica.raft.leader not in (NO_REPLICA, replica.replica_id)
+            and replica.replica_id in replica.raft.configuration.voters
+            and replica.replica_id not in self._departures.staying
+        ]
+
     # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _try_open(self, replica_id: ReplicaId, shard: ShardId, *, attempts: int) -> None:
@@ -142,7 +155,10 @@ class Lifecycle:
         log = self._wal.log(replica_id)
         state = state or self._surroundings.open_state(replica_id, shard)
         try:
+            if log.unreadable and self._wal.repairs:
+                self._log.cut_at_damage(replica_id)
             machine = self._load(replica_id, shard, log, state)
+            self._wal.rejoin(replica_id)
             applied, configuration = Index(0), Configuration()
             if machine is not None:
                 applied, configuration = machine.applied_index, decode_configuration(machine.configuration)
@@ -166,6 +182,7 @@ class Lifecycle:
                 configurations=log.configurations(after=applied),
                 applied=applied,
                 committed=min(log.committed, log.last_index()),
+                vote_floor=self._wal.floor(replica_id),
                 random=self._surroundings.random,
                 now_ns=self._surroundings.clock.monotonic_ns(),
             )
@@ -189,30 +206,52 @@ class Lifecycle:
         snapshot; until that is installed it votes and acknowledges, but neither campaigns nor serves.
         """
         log.forget_snapshot()
+        state.report_damage_to(partial(self._on_damage, log))
         try:
             machine = self._machine(state)
-            if machine is not None and state.resumed and not _fits(machine, log):
+            usable = machine is None or not state.resumed or _fits(machine, log) or self._keep(machine, log, state)
+            state.drop_marker()
+            if not usable:
                 # The clean marker vouched for the state, and the log is not the one it was made from.
                 state.discard_live()
                 machine = self._machine(state)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
+            state.drop_marker()
             state.discard_live()
             return None
         newest = state.newest()
         if newest is not None:
             log.set_snapshot(newest)
         if machine is not None and not _fits(machine, log) and machine.applied_index > log.start_index:
-            # A crash came between installing a snapshot and the log's record of it: finish the installation. (A state
-            # *before* the log's beginning, from an older checkpoint, is another matter: the core takes it for lost.)
+            # A crash came between installing a snapshot and the log's record of it, or damage has cut the log below
+            # the checkpoint: the log goes on from there. (A state *before* the log's beginning, from an older checkpoint,
+            # is another matter: the core takes it for lost.)
             assert newest is not None, f"a state at {machine.applied_index} that no checkpoint vouches for"
             assert newest.index == machine.applied_index, f"state {machine.applied_index}, checkpoint {newest.index}"
             self._wal.write([ReplicaWrite(replica_id, snapshot=newest)])
             self._wal.sync()
         return machine
 
+    def _keep(self, machine: Machine, log: ReplicaLog, state: StateStore) -> bool:
+        """Makes a checkpoint of a resumed state if damage has cut the log below it: it may be the last copy of those entries."""
+        newest = state.newest()
+        covered = max(log.start_index, newest.index if newest is not None else 0)
+        if self._wal.floor(log.replica) is None or machine.applied_index <= covered:
+            return False
+        configuration = decode_configuration(machine.configuration)
+        try:
+            return state.keep_resumed(SnapshotMeta(machine.applied_index, machine.applied_term, configuration))
+        except SyncFailed as error:
+            self._surroundings.fatal(f"checkpoint of shard {log.shard}: {error}")
+
+    def _on_damage(self, log: ReplicaLog, path: str, found: str) -> None:
+        """Without a checkpoint the log is not compacted, and `Checkpointing` takes a new one."""
+        log.forget_snapshot()
+        self._observer.event("damage_found", shard=log.shard, file=path, reason=found)
+
     def _machine(self, state: StateStore) -> Machine | None:
-        records = state.open()
+        records = state.open(keep_marker=True)
         return Machine(records, self._surroundings.limits) if records is not None else None
 
     # --- As the directory wants it ------------------------------------------------------------------------------------
@@ -307,7 +346,7 @@ class Lifecycle:
         replica.abandon(Unavailable(f"shard {replica.shard} rebuilds its state on this node: {reason}"))
         applied, repeats = self._losses.get(replica.replica_id, (Index(0), 0))
         repeats = 0 if replica.raft.applied > applied else repeats + 1
-        self._losses[replica.replica_id] = (replica.raft.applied, repeats)
+        self._losses[replica.replica_id] = (max(applied, replica.raft.applied), repeats)
         if repeats:
             self._due[replica.replica_id] = self._ticks + _pause(repeats)
         else:

@@ -19,6 +19,7 @@ from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.directory import VOTERS_MAX, Directory, DirectoryReplica, DirectoryShard, with_change
+from raftcache.node.ops import OpState, Replicas
 from raftcache.node.steps import HandOver, Reconfigure, Record, Step, Wait
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
@@ -28,7 +29,7 @@ from raftcache.raft.messages import Configuration
 
 
 def with_replica_change(
-    directory: Directory, shard_id: ShardId, *, action: str, node: NodeId, target: NodeId | None = None
+    directory: Directory, shard_id: ShardId, *, action: str, node: NodeId, target: NodeId | None = None, op_id: int = 0
 ) -> Directory:
     """Begins a change, which the shard's leader carries out. Returns the same document where nothing is to do, or the change is in
     progress.
@@ -47,17 +48,14 @@ def with_replica_change(
     outgoing = leaving.replica if leaving is not None else NO_REPLICA
     under_way = shard.change
     if isinstance(under_way, ReplicaChange) and action == "remove" and outgoing == under_way.incoming:
-        # To remove the replica that a change adds is to cancel the change. The shard's leader carries that out: a replica that
-        # votes already stays.
-        if under_way.action == "cancel":
-            return directory
-        return directory.with_shard(replace(shard, change=replace(under_way, action="cancel")))
+        # To remove the replica that a change adds is to cancel the change.
+        return with_change_cancelled(directory, shard)
     arriving = shard.on_node(receiver) if receiver is not None else None
     if receiver is not None and arriving is None and under_way is None:
         arriving = DirectoryReplica(ReplicaId(directory.next_replica), receiver, "joining")
         directory = replace(directory, next_replica=directory.next_replica + 1)
         shard = replace(shard, replicas=(*shard.replicas, arriving))
-    wanted = ReplicaChange(action, arriving.replica if arriving is not None else NO_REPLICA, outgoing)
+    wanted = ReplicaChange(action, arriving.replica if arriving is not None else NO_REPLICA, outgoing, op_id)
     if under_way is None:
         return with_change(directory, shard, wanted)
     if under_way == replace(wanted, id=under_way.id):
@@ -67,6 +65,15 @@ def with_replica_change(
         f"shard {shard_id} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
         f"shows what it waits for){way_out}"
     )
+
+
+def with_change_cancelled(directory: Directory, shard: DirectoryShard) -> Directory:
+    """The shard's leader carries that out: a replica that votes already stays."""
+    change = shard.change
+    assert isinstance(change, ReplicaChange), f"shard {shard.shard} has no change of replicas to cancel: {change}"
+    if change.action == "cancel":
+        return directory
+    return directory.with_shard(replace(shard, change=replace(change, action="cancel")))
 
 
 def _ends(
@@ -114,12 +121,12 @@ def _ends(
 
 
 def with_members(
-    directory: Directory, *, shard_id: ShardId, change: ReplicaChange, members: Configuration
+    directory: Directory, *, shard_id: ShardId, change: ReplicaChange, members: Configuration, now_ms: int = 0
 ) -> Directory:
     """Ends the change, if it still is the shard's, and records the members that the group's log now has.
 
     A new replica takes the old one's place in the list, whose first replica is the preferred leader: so leaders stay spread over
-    the nodes. Replicas of a new shard that have yet to join stay listed.
+    the nodes. Replicas of a new shard that have yet to join stay listed. An op that consists of this change ends with it.
     """
     shard = directory.shards.get(shard_id)
     if shard is None or shard.change != change:
@@ -135,7 +142,16 @@ def with_members(
             listed.append(replace(placed, membership="learner"))
         elif placed.membership == "joining" and placed.replica not in (change.incoming, change.outgoing):
             listed.append(placed)
-    return directory.with_shard(replace(shard, replicas=tuple(listed), change=None))
+    directory = directory.with_shard(replace(shard, replicas=tuple(listed), change=None))
+    op = directory.ops.get(change.id)
+    if op is None or not isinstance(op.goal, Replicas):
+        return directory
+    if change.action != "cancel":
+        return directory.with_op(op.ended(OpState.DONE, now_ms))
+    if change.incoming in members.voters:
+        return directory.with_op(op.ended(OpState.DONE, now_ms, "the cancel came too late"))
+    why = op.note if op.state is OpState.CANCELLING else "its new replica was removed"
+    return directory.with_op(op.ended(OpState.CANCELLED, now_ms, why))
 
 
 def with_missing(directory: Directory, *, shard_id: ShardId, missing: ReplicaId) -> Directory:
@@ -156,11 +172,13 @@ def with_missing(directory: Directory, *, shard_id: ShardId, missing: ReplicaId)
 # --- In the group -------------------------------------------------------------------------------------------------
 
 
-def next_step(change: ReplicaChange, shard: ShardId, raft: Raft, *, own: ReplicaId, lag_entries_max: int) -> Step:
+def next_step(
+    change: ReplicaChange, shard: ShardId, raft: Raft, *, own: ReplicaId, lag_entries_max: int, now_ms: int
+) -> Step:
     """What the leader `own` does next for `change`, in a group whose configuration is settled."""
     voters, learners = raft.configuration.voters, raft.configuration.learners
     incoming, outgoing = change.incoming, change.outgoing
-    recorded = partial(with_members, shard_id=shard, change=change, members=raft.configuration)
+    recorded = partial(with_members, shard_id=shard, change=change, members=raft.configuration, now_ms=now_ms)
     done = Record(recorded, "the directory to be brought up to date")
     if change.action == "cancel" and incoming not in voters:
         return _remove(incoming) if incoming in learners else done

@@ -93,6 +93,15 @@ class NamespaceList:
         new = change.applied_to(old)
         return self if new == old else replace(self, epoch=self.epoch + 1, by_name=self.by_name | {name: new})
 
+    def with_emptied(self, numbers: list[int]) -> "NamespaceList":
+        """Drops these namespaces, and gives each a successor with its name and settings. Raises: as `without`."""
+        listed = self
+        for old in self.by_name.values():
+            if old.number in numbers:
+                by_name = listed.without(old).by_name | {old.name: replace(old, number=listed.next_number)}
+                listed = NamespaceList(self.epoch + 1, listed.next_number + 1, by_name)
+        return listed
+
     def without(self, namespace: Namespace) -> "NamespaceList":
         """Goes by its number: a successor of the same name stays. Raises: `InvalidRequest` for the default namespace."""
         if namespace.name == DEFAULT_NAME:

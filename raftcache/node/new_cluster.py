@@ -2,27 +2,42 @@
 
     identify the nodes ──► the plan, durable here ──► the other nodes become members ──► this node becomes one
 
+This node creates its replicas while the others do. It enters last, so that its being a member proves that all are.
 If a node dies on the way, the same call to any of the nodes continues with the same plan.
 """
 
 import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId
+from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
 from raftcache.node.answers import INIT_UNDER_WAY, unwrap
 from raftcache.node.directory import NAME_IT, Directory, first_directory
 from raftcache.node.first_state import session_limits
 from raftcache.node.host import Host
+from raftcache.node.identified import Identified
 from raftcache.node.kinds import KIND_IDENTIFY, KIND_INIT
-from raftcache.node.questions import POLL_SECONDS, Identified, Questions, outcome_of
+from raftcache.node.questions import POLL_SECONDS, Questions, outcome_of
 from raftcache.node.settings import MS
 
 INIT_TIMEOUT_NS = 20_000 * MS
 """For a node to answer, and the handful of syncs of its first replica."""
 INIT_SHARD_TIMEOUT_NS = 500 * MS
 """For each further one: a dozen syncs, on a slow disk that its peers may share (seen: 150 ms)."""
+SHARDS_MIN = 8
+"""Of a cluster that picks their number: enough to spread over three to five nodes."""
+GROWTH_MAX = 8
+"""Cores that run no node yet count up to so many for each node: more shards would slow down the nodes that do run."""
+
+
+def pick_shards(members: Sequence[Identified]) -> int:
+    """A power of two that gives each node two shards to lead, and one to each core that may get a node later."""
+    cores = sum({member.entry.host_key: member.cores for member in members}.values())
+    wanted = max(SHARDS_MIN, 2 * len(members), min(cores, GROWTH_MAX * len(members)))
+    return min(1 << (wanted - 1).bit_length(), SHARDS_MAX)
 
 
 class NewCluster:
@@ -33,7 +48,7 @@ class NewCluster:
         self._questions = questions
 
     async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
-        """Makes one cluster of the nodes at `peer_addresses`, this one among them.
+        """Makes one cluster of the nodes at `peer_addresses`, this one among them. 0 `shards`: see `pick_shards`.
 
         It may be repeated: the plan is durable before another node hears of it, every member keeps a copy, and the same call to any
         of the nodes continues it. Repeated after the end, it returns the same cluster.
@@ -48,6 +63,7 @@ class NewCluster:
         if host.making is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         host.making = plan.cluster
+        own_steps = host.init_steps(plan)
         try:
             payload = plan.encode()
             give_up_ns = host.clock.monotonic_ns() + INIT_TIMEOUT_NS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
@@ -59,14 +75,29 @@ class NewCluster:
                 except RaftCacheError as error:
                     failures.append(error)
 
+            async def create_own_replicas() -> None:
+                try:
+                    for shard in plan.shards.values():
+                        if shard.on_node(host.node) and not failures:
+                            next(own_steps, None)
+                            await asyncio.sleep(0)
+                except RaftCacheError as error:
+                    failures.append(error)
+
             async with asyncio.TaskGroup() as group:
                 for node, member in members.items():
                     if node != host.node:
                         # At the address where it answered just now: the plan may be older than its present port.
                         group.create_task(make(member.entry.peer_address), name=f"init of {node}")
+                group.create_task(create_own_replicas(), name="own replicas")
             if failures:
                 raise failures[0]
-            unwrap(await outcome_of(partial(host.on_request, host.node, KIND_INIT, payload)))
+        except BaseException:
+            with suppress(Unavailable, StopIteration):
+                own_steps.throw(Unavailable("the init was given up"))
+            raise
+        else:
+            unwrap(await outcome_of(partial(host.finish_init, own_steps)))
         finally:
             host.making = None
         return plan.cluster
@@ -85,7 +116,7 @@ class NewCluster:
                 return
 
     async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, Identified]:
-        """The nodes at the addresses, and this node. Raises: `InvalidRequest` where two addresses lead to one node."""
+        """The nodes at the addresses, this node, and their siblings. Raises: `InvalidRequest` where two addresses lead to one node."""
         members: dict[NodeId, Identified] = {}
         for address in peer_addresses:
             found = await self._questions.identify(address)
@@ -96,7 +127,12 @@ class NewCluster:
                 )
             members[found.entry.node] = found
         own = self._host.entry
-        members.setdefault(own.node, Identified(own.peer_address, own, self._host.cluster, NEWEST))
+        members.setdefault(
+            own.node, Identified(own.peer_address, own, self._host.cluster, NEWEST, cores=self._host.surroundings.cores)
+        )
+        for address in [*self._host.siblings, *(each for member in members.values() for each in member.siblings)]:
+            found = await self._questions.identify(address)
+            members.setdefault(found.entry.node, found)
         return members
 
     async def _plan_for(self, members: dict[NodeId, Identified], shards: int) -> Directory:
@@ -119,7 +155,7 @@ class NewCluster:
                     "start it on an empty data directory, or leave it out"
                 )
         if plan is not None and set(plan.nodes) == set(members):
-            if len(plan.shards) - 1 == shards:
+            if shards in (0, len(plan.shards) - 1):
                 return plan
             if made:
                 raise PreconditionFailed(
@@ -134,6 +170,7 @@ class NewCluster:
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
         cluster = ClusterId(host.surroundings.random.getrandbits(62) + 1)
+        shards = shards or pick_shards(list(members.values()))
         plan = first_directory(cluster, entries, shards, session_limits(host.surroundings.limits), feature_level=level)
         host.save_plan(plan)
         return plan

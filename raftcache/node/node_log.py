@@ -24,12 +24,12 @@ from functools import partial
 from raftcache.errors import StorageFull
 from raftcache.ids import ReplicaId
 from raftcache.node.agenda import Agenda
-from raftcache.node.last_room import Taken, divided, entitled, needs_room, without_old_promises
+from raftcache.node.last_room import Taken, backlogged, divided, entitled, needs_room, without_old_promises
 from raftcache.node.log_delay import LogDelay
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
 from raftcache.node.surroundings import Surroundings
-from raftcache.raft.messages import Ready
+from raftcache.raft.messages import Ready, data_bytes_of
 from raftcache.storage.wal import ReplicaWrite, Wal
 from raftcache.telemetry.names import SPAN_FSYNC
 from raftcache.telemetry.tracing import NO_SPAN, Span
@@ -59,9 +59,15 @@ class NodeLog:
         """Why the log should behave as if it were full, though it is not; set by `DiskRoom`."""
         self.syncing = False
         """A thread is writing or syncing the log: nobody else may touch it."""
-        self.delay = LogDelay(surroundings.clock, hang_ns=settings.election_timeout_ticks * settings.tick_ns // 2)
+        self.delay = LogDelay(
+            surroundings.clock,
+            hang_ns=settings.election_timeout_ticks * settings.tick_ns // 2,
+            cpu_ns=surroundings.cpu_ns,
+        )
         self.beside_checkpoint = False
         """A checkpoint is being written; set by `Checkpointing`."""
+        self.backlogged: set[ReplicaId] = set()
+        """Followers that take no further entries, because too many wait for the disk. Their leaders send them again later."""
         self.wal = wal
         self._settings = settings
         self._scheduler = surroundings.scheduler
@@ -100,11 +106,20 @@ class NodeLog:
         """Writes a compaction with the next sync. No promise waits for it, and a later one of the replica replaces it."""
         self._side_writes[write.replica] = write
 
+    def cut_at_damage(self, replica_id: ReplicaId) -> None:
+        """See `Wal.cut_at_damage`; between two syncs. A compaction that waits may name entries that go."""
+        self._side_writes.pop(replica_id, None)
+        self.wal.cut_at_damage(replica_id)
+
     def between_syncs(self, name: str, action: Callable[[], None]) -> None:
         """Runs `action` at the end of a turn, when nothing else uses the log. A later action of the same `name` replaces it."""
         if not self._closed:
             self._between[name] = action
             self._agenda.wake()
+
+    def alone(self, name: str, work: Callable[[], None], done: Callable[[], None]) -> None:
+        """The same for `work` that waits for the disk: it runs in a thread, then `done` on the loop."""
+        self.between_syncs(name, partial(self._off_loop, work, done, others=True))
 
     def close(self) -> None:
         """Stops writing. A sync that has ended in its thread may still report on the loop; that does nothing."""
@@ -160,6 +175,7 @@ class NodeLog:
 
     def tick(self) -> None:
         """Prepares the next segment, and tries a full log again."""
+        self.backlogged = backlogged(self._group, self._settings.backlog_bytes_max)
         if self.full and not self.syncing:
             self._retry()
         if self.wal.wants_spare and not self._making_spare:
@@ -299,8 +315,7 @@ class NodeLog:
             entries += len(ready.entries)
             for batch in replica.writes.proposed_in(ready.entries):
                 commands += sum(request.operation.write_count() for request in batch)
-            for entry in ready.entries:
-                size += len(entry.data)
+            size += data_bytes_of(ready.entries)
         self._observer.wrote(entries=entries, commands=commands, written_bytes=size)
 
     def _fsync_span(self, group: list[Taken]) -> Span:

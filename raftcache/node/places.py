@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from raftcache.errors import NotLeader, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.node.directory import Directory, DirectoryNode
+from raftcache.node.directory_patch import changed_keys
 from raftcache.node.kinds import KIND_LEADER
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
@@ -24,6 +25,8 @@ from raftcache.raft.configuration import members_of
 
 ASK_LEADER_TIMEOUT_NS = 1_000 * MS
 """An election timeout. A node that does not answer within it counts as down, and another one is asked."""
+TEND_EVERY_TICKS = 25
+"""A replica that sleeps is looked at every 2.5 s, without waking it. Odd, so that parts that skip every second tick see all."""
 
 _SHARD = struct.Struct("<I")
 _NODE = struct.Struct("<Q")
@@ -36,31 +39,53 @@ class Places:
         """`entry`: this node as the directory should have it."""
         self.node = entry.node
         self.entry = entry
-        self.directory = directory
+        self.directory = Directory(directory.cluster, 0)
         """The newest directory that this node has seen."""
+        self.restoring = False
+        """`Directory.restoring`, which every request asks."""
         self.replicas: dict[ReplicaId, Replica] = {}
         """The replicas of this node."""
+        self.awake: dict[ReplicaId, Replica] = {}
+        """Those of them that get ticks; see `sleep`."""
+        self.ticks = 0
+        """Counted by the engine."""
+        self._shards_end = 0
         self._network = surroundings.network
         self._clock = surroundings.clock
         self._random = surroundings.random
         self._by_shard: dict[ShardId, Replica] = {}
         self._replica_nodes: dict[ReplicaId, NodeId] = {}
         """From the directory; for replicas that are newer than it, from where their messages came."""
-        self._slot_table: list[ShardId] = []
+        self._listed: set[ReplicaId] = set()
+        self._slot_table = self.directory.slot_table()
         self._hints: dict[ShardId, NodeId] = {}
         self._asking: set[ShardId] = set()
         self.adopt(directory)
 
     def adopt(self, directory: Directory) -> None:
         """Takes a newer directory."""
-        self.directory = directory
-        self._slot_table = directory.slot_table()
+        old, self.directory = self.directory, directory
+        self.restoring = directory.restoring
+        changed = changed_keys(old.shards, directory.shards)
+        before = [old.shards[shard] for shard in changed if shard in old.shards]
+        after = [directory.shards[shard] for shard in changed if shard in directory.shards]
+        if [(each.shard, each.ranges) for each in before] != [(each.shard, each.ranges) for each in after]:
+            self._slot_table = directory.slot_table()
+        listed = {placed.replica: placed.node for each in after for placed in each.replicas}
+        self._listed.difference_update([placed.replica for each in before for placed in each.replicas])
+        self._listed.update(listed)
+        self._replica_nodes.update(listed)
+        if len(self._replica_nodes) > len(self._listed):
+            self._forget_unlisted()
+        if directory.nodes is not old.nodes:
+            self._hints = {shard: node for shard, node in self._hints.items() if node in directory.nodes}
+
+    def _forget_unlisted(self) -> None:
         # Keep members that the directory does not list: they must be reached as well.
         members = {peer for replica in self._by_shard.values() for peer in members_of(replica.raft.configuration)}
-        kept = {r: n for r, n in self._replica_nodes.items() if r >= directory.next_replica or r in members}
-        listed = {placed.replica: placed.node for shard in directory.shards.values() for placed in shard.replicas}
-        self._replica_nodes = kept | listed
-        self._hints = {shard: node for shard, node in self._hints.items() if node in directory.nodes}
+        for replica_id in self._replica_nodes.keys() - self._listed - members:
+            if replica_id < self.directory.next_replica:
+                del self._replica_nodes[replica_id]
 
     @property
     def removed(self) -> bool:
@@ -71,11 +96,14 @@ class Places:
 
     def add(self, replica: Replica) -> None:
         """The replica runs here now. It replaces an older object of its id, and an older replica of its shard."""
-        self.replicas[replica.replica_id] = replica
+        self.replicas[replica.replica_id] = self.awake[replica.replica_id] = replica
+        self._shards_end = max(self._shards_end, replica.shard + 1)
         self._by_shard[replica.shard] = replica
 
     def remove(self, replica: Replica) -> None:
         """The replica no longer runs here."""
+        replica.wake()
+        self.awake.pop(replica.replica_id, None)
         self.replicas.pop(replica.replica_id, None)
         if self._by_shard.get(replica.shard) is replica:
             del self._by_shard[replica.shard]
@@ -84,9 +112,23 @@ class Places:
         """This node's replica of the shard."""
         return self._by_shard.get(shard)
 
+    def in_turn(self, tick: int, every: int) -> list[Replica]:
+        """The replicas whose turn it is, if each has one in `every` ticks."""
+        found = [self._by_shard.get(ShardId(shard)) for shard in range(-tick % every, self._shards_end, every)]
+        return [replica for replica in found if replica is not None]
+
+    def tended(self) -> list[Replica]:
+        """The replicas that this tick's chores look at: those that are awake, and a few of the others in turn."""
+        return [*self.awake.values(), *[each for each in self.in_turn(self.ticks, TEND_EVERY_TICKS) if each.asleep]]
+
     def nodes(self) -> list[NodeId]:
         """All known nodes: those in the directory and, in case it was lost, those that messages came from."""
         return sorted({*self.directory.nodes, *self._replica_nodes.values()})
+
+    def node_name_of(self, replica_id: ReplicaId) -> str:
+        """Where a replica is, for people."""
+        entry = self.directory.nodes.get(self.node_of(replica_id) or NodeId(0))
+        return entry.name if entry is not None else f"the node of replica {replica_id}"
 
     def node_of(self, replica_id: ReplicaId) -> NodeId | None:
         """The node of a replica."""

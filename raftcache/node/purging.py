@@ -32,7 +32,9 @@ class Purging:
         """Renews the allowance, and begins to use it."""
         self._allowance = REMOVALS_PER_TICK
         if self._places.directory.namespaces.epoch:
-            for replica in list(self._places.replicas.values()):
+            for replica in self._places.tended():
+                if replica.machine is not None:
+                    replica.machine.table.forget_unused()
                 self._remove_some(replica)
 
     def _remove_some(self, replica: Replica) -> None:
@@ -40,7 +42,7 @@ class Purging:
         if machine is None or not replica.leads or replica in self._in_flight:
             return
         leftovers = machine.namespaces.leftovers()
-        if not leftovers or self._allowance <= 0 or self._room.refusing_deletes:
+        if not leftovers or self._allowance <= 0 or self._room.refusal_of_deletes(replica):
             return
         used = machine.namespaces.usage(leftovers[0])
         most = min(KEYS_PER_ENTRY, used.keys_within(BYTES_PER_ENTRY))

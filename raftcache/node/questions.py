@@ -6,12 +6,12 @@ A refusal is raised, as is the error of a request that gets no answer.
 import asyncio
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
 from raftcache.addresses import parse_address
 from raftcache.errors import (
+    DeadlineExpired,
     IdentityMismatch,
     InvalidRequest,
     OutcomeUnknown,
@@ -19,11 +19,10 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import BASE
-from raftcache.ids import ClusterId, NodeId
+from raftcache.ids import NodeId
 from raftcache.node.answers import unwrap
-from raftcache.node.directory import DirectoryNode
 from raftcache.node.host import Host
+from raftcache.node.identified import Identified, decode_identified
 from raftcache.node.kinds import KIND_IDENTIFY
 from raftcache.node.settings import MS
 
@@ -33,17 +32,6 @@ POLL_SECONDS = 0.05
 """Between two looks at something that nobody announces."""
 
 _Outcome = TypeVar("_Outcome")
-
-
-@dataclass(slots=True, frozen=True)
-class Identified:
-    """Who answered at an address."""
-
-    address: str
-    entry: DirectoryNode
-    cluster: ClusterId | None
-    feature_level: int
-    """The newest that its release knows."""
 
 
 class Questions:
@@ -56,11 +44,14 @@ class Questions:
         self, node: NodeId, kind: int, document: dict[str, Any], timeout_ns: int = ASK_TIMEOUT_NS
     ) -> dict[str, Any]:
         """One request to a node of the cluster. Raises: its refusal, `Unavailable`, `OutcomeUnknown`."""
-        payload = json.dumps(document).encode()
+        return unwrap(await self.ask_bytes(node, kind, json.dumps(document).encode(), timeout_ns))
+
+    async def ask_bytes(self, node: NodeId, kind: int, payload: bytes, timeout_ns: int) -> bytes:
+        """The same for an answer that is no JSON. Raises: `Unavailable`, `OutcomeUnknown`."""
         if node == self._host.node:
-            return unwrap(await outcome_of(partial(self._host.on_request, node, kind, payload)))
+            return await outcome_of(partial(self._host.on_request, node, kind, payload))
         deadline_ns = self._host.clock.monotonic_ns() + timeout_ns
-        return unwrap(await outcome_of(lambda done: self._host.network.request(node, kind, payload, done, deadline_ns)))
+        return await outcome_of(lambda done: self._host.network.request(node, kind, payload, done, deadline_ns))
 
     async def ask_patiently(self, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
         """As `ask`, for an action that needs the answer: a node that started a moment ago is asked again until it is dialed.
@@ -112,17 +103,15 @@ class Questions:
             answer = await self.ask_address(address, KIND_IDENTIFY, b"{}")
         except IdentityMismatch as refusal:
             raise PreconditionFailed(
-                f"the node at {address} cannot be taken in: {refusal.message}. Start it on an empty data directory"
+                f"the node at {address} cannot be taken in: {refusal.message}. "
+                "Check the address; if it is right, start that node on an empty data directory"
             ) from refusal
-        entry = DirectoryNode(
-            NodeId(int(answer["node"])),
-            answer["name"],
-            answer["peer_address"],
-            answer["client_address"],
-            answer["admin_address"],
-        )
-        cluster = int(answer["cluster"])
-        return Identified(address, entry, ClusterId(cluster) if cluster else None, answer.get("feature_level", BASE))
+        except DeadlineExpired as silence:
+            # An HTTP port waits for more, and a firewall drops the packets: a longer timeout cures neither.
+            raise Unavailable(
+                f"no node answers at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
+            ) from silence
+        return decode_identified(address, answer)
 
 
 async def outcome_of(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:

@@ -7,7 +7,7 @@ Rules of this file:
   on;
 - a step is decided anew from facts each time, never from memory: a new leader, or a restarted one, goes on where the last stood;
 - a step is taken by a directory that the catalog has just confirmed: this node's copy may be old, and what it wants taken back;
-- a node that was restarted under another address or name corrects the directory; one that the directory does not list was
+- a node that was restarted under another address, name or label corrects the directory; one that the directory does not list was
   removed, and leaves it alone.
 """
 
@@ -92,7 +92,7 @@ class Reconciler:
         due = False
         shards = self._places.directory.shards
         self.waiting_for, self.disagreements, self._records = {}, {}, {}
-        for replica in self._places.replicas.values():
+        for replica in self._places.tended():
             shard = shards.get(replica.shard)
             if shard is None or not replica.leads:
                 continue
@@ -123,7 +123,10 @@ class Reconciler:
                 return membership.repair(shard, raft, own=own, next_replica=next_replica)
             case ReplicaChange():
                 lag_entries_max = self._surroundings.settings.learner_lag_entries_max
-                return membership.next_step(change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max)
+                now_ms = self._surroundings.clock.wall_ms()
+                return membership.next_step(
+                    change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max, now_ms=now_ms
+                )
             case ShardBirth():
                 return births.next_step(change, shard.shard)
             case _:
@@ -140,7 +143,7 @@ class Reconciler:
             case HandOver():
                 # Whom it asked first may need a moment: asking another one now would begin anew.
                 if replica.raft.lead_transferee == NO_REPLICA:
-                    self._leaderships.transfer(replica)
+                    self._leaderships.transfer(replica, reason="its replica leaves this node")
                 return f"replica {replica.replica_id}, which is to go, to hand leadership over"
             case Record():
                 self._records[replica.shard] = step.transform
@@ -175,8 +178,6 @@ class Reconciler:
 
     def _correct_own_entry(self) -> None:
         entry = self._places.entry
-        if self._correcting or self._places.directory.nodes.get(entry.node, entry) == entry:
-            return
 
         def transform(directory: Directory) -> Directory:
             return with_node(directory, entry) if entry.node in directory.nodes else directory
@@ -184,5 +185,6 @@ class Reconciler:
         def done(outcome: Directory | RaftCacheError) -> None:
             self._correcting = False
 
-        self._correcting = True
-        self._directory.update(transform, done)
+        if not self._correcting and transform(self._places.directory) is not self._places.directory:
+            self._correcting = True
+            self._directory.update(transform, done)

@@ -29,6 +29,9 @@ from raftcache.raft.messages import Entry, EntryKind, Ready, Role
 from raftcache.storage.state import StateStore
 from raftcache.storage.wal import ReplicaLog
 
+UNAPPLIED_ENTRIES_MAX = 1024
+"""Four times what a leader has in flight to a follower, and about a tenth of a second of work."""
+
 
 class Replica:
     """See the module. The engine owns it and is the only one that calls it."""
@@ -54,6 +57,8 @@ class Replica:
         """Why this replica stopped for good (a bug was caught in it); empty while it runs."""
         self.full = self.short = ""
         """Why this replica, as leader, takes no writes that add to its state: there is no room here, or at no majority."""
+        self.jammed = False
+        """As leader it takes no deletes either: no majority has room even for them. Set by `Majorities`."""
         self.state_bytes = 0
         """What the live state takes, as last measured."""
         settings = surroundings.settings
@@ -64,6 +69,10 @@ class Replica:
         """What the live state may still take, as last measured; 0 = not yet."""
         self.known_leader = ReplicaId(0)
         """The leader at the engine's last look; a change of it wakes parked requests."""
+        self.last_leader = ReplicaId(0)
+        """The one before it, however long there was none in between."""
+        self.called_to_lead = False
+        """Its last campaign was a hand-over."""
         self.known_role, self.known_regressions = Role.FOLLOWER, 0
         self.led_since_ns = 0
         """Since when it has its present role."""
@@ -73,12 +82,17 @@ class Replica:
         self.elections = 0
         """Campaigns of this replica; pre-votes do not count."""
         self.commands_applied = 0
+        self.requests_offered = 0
+        """Reads and writes that came to this replica: its load."""
         self.rebuilding = False
         """Stopped only until its state is rebuilt from checkpoint and log."""
         self.refetching = False
         """... and its checkpoints are as wrong as that: from a snapshot of its leader."""
         self.compare_at: tuple[Index, Callable[[Machine], None]] = (Index(0), lambda machine: None)
         """Whom to show the state when exactly this much is applied."""
+        self.idle_ticks = 0
+        self.on_wake: Callable[[], None] | None = None
+        """Set by `Sleep` while the replica sleeps."""
         tracer = surroundings.tracer
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
         self.time = ShardTime(0 if machine is None else machine.clock_ms, surroundings.clock.monotonic_ns())
@@ -91,7 +105,12 @@ class Replica:
         """Takes the place of an object that was given up: counters never go back while the process lives."""
         self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
-        self.time.told = earlier.time.told
+        self.time.told, self.requests_offered = earlier.time.told, earlier.requests_offered
+
+    @property
+    def replaying(self) -> bool:
+        """Whether its state is far behind its log, after a crash or a move. As leader it would keep clients waiting."""
+        return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
 
     @property
     def leads(self) -> bool:
@@ -102,10 +121,35 @@ class Replica:
         """Whether it leads, and has settled the shard's time with the voters."""
         return self.leads and self.time.settled_term == self.raft.term
 
+    # --- Sleep --------------------------------------------------------------------------------------------------------
+
+    @property
+    def asleep(self) -> bool:
+        return self.on_wake is not None
+
+    def wake(self) -> None:
+        """It has something to do: its sleep ends, or is put off."""
+        self.idle_ticks = 0
+        on_wake = self.on_wake
+        if on_wake is not None:
+            self.on_wake = None
+            on_wake()
+
+    def is_idle(self) -> bool:
+        """Whether it has no request, and no chore that goes on tick by tick."""
+        machine = self.machine
+        if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
+            return False
+        if self.freshness.doubts or self.full or self.log.unreadable or self.log.snapshot() is None:
+            return False
+        loaded = self.room_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
+        return loaded and not machine.table.slot_orders and not machine.namespaces.leftovers()
+
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def offer(self, requests: list[Request]) -> None:
         """Queues requests for the leader; the next `propose` and `reads.ask` take them up."""
+        self.requests_offered += len(requests)
         for request in requests:
             request.replica = self.replica_id
             if request.operation.writes():
@@ -115,6 +159,7 @@ class Replica:
 
     def offer_stale(self, reads: list[Request]) -> None:
         """Queues stale reads."""
+        self.requests_offered += len(reads)
         for request in reads:
             request.replica = self.replica_id
             self.reads.offer_stale(request)
@@ -154,6 +199,7 @@ class Replica:
 
     def abandon(self, refusal: RaftCacheError) -> None:
         """Ends all requests of this replica: its state is gone or being replaced."""
+        self.wake()
         for request in self._requests.at(self.replica_id):
             if request.begun and self.stopped and not self.rebuilding:
                 # A bug stopped this replica, and this request may have caused it: tried again elsewhere, it could stop them all.

@@ -27,9 +27,9 @@ from raftcache.errors import (
     UnsupportedVersion,
 )
 from raftcache.feature_level import NEWEST
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.kv.limits import TRANSACTION_REPLY_BYTES_CEILING
-from raftcache.kv.operations import SYSTEM_NAMESPACE, ObserveLock, Operation, Put
+from raftcache.kv.operations import SYSTEM_NAMESPACE, ObserveLock, Operation, Put, Restore, SetNamespaces, Transaction
 from raftcache.node.agenda import Agenda
 from raftcache.node.api import Consistency, ReplySink, Request
 from raftcache.node.disk_room import DiskRoom
@@ -47,6 +47,7 @@ from raftcache.node.lock_waits import LockWaits
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
+from raftcache.node.restoration import RESTORING
 from raftcache.node.surroundings import Surroundings
 
 FORWARD_OPERATIONS_MAX = 1000
@@ -98,6 +99,7 @@ class Router:
         requests_max, bytes_max = settings.in_flight_requests_max, settings.in_flight_bytes_max
         feature_level = self._places.directory.feature_level
         behind = feature_level < NEWEST  # Else nothing that this release knows is too new.
+        restoring = self._places.restoring
         now_ns = self._clock.monotonic_ns()
         give_up_ns = now_ns + settings.patience_ns
         taken = []
@@ -114,6 +116,8 @@ class Router:
             elif behind and operation.feature_level() > feature_level and request.room is None:
                 # The node that forwards has asked this already, and may have heard of a new level first.
                 registry.answer(request, _too_new(operation, feature_level))
+            elif restoring and not _serves_restore(request):
+                registry.answer(request, Unavailable(RESTORING))
             elif type(operation) is ObserveLock and operation.wait_ms:
                 self.lock_waits.add(request, operation, now_ns)
             else:
@@ -204,8 +208,8 @@ class Router:
         kept = []
         for request in waiting:
             operation = request.operation
-            system = isinstance(operation, Put) and operation.namespace == SYSTEM_NAMESPACE
-            if system or not (operation.writes() if self._room.refusing_deletes else operation.grows()):
+            system = isinstance(operation, (Put, Transaction)) and operation.namespace == SYSTEM_NAMESPACE
+            if system or not (operation.writes() if self._room.refusal_of_deletes(replica) else operation.grows()):
                 kept.append(request)
             else:
                 self._requests.answer(request, StorageFull(refusal))
@@ -385,6 +389,10 @@ class Router:
 
 def _unanswered(requests: Iterable[Request]) -> list[Request]:
     return [request for request in requests if not request.answered]
+
+
+def _serves_restore(request: Request) -> bool:
+    return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces))
 
 
 def _too_new(operation: Operation, feature_level: int) -> UnsupportedVersion:

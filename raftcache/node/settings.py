@@ -15,6 +15,8 @@ class EngineSettings:
     election_timeout_ticks: int = 10
     heartbeat_ticks: int = 2
     """Five heartbeats make an election timeout. More would cost CPU time in every idle shard."""
+    sleep_after_ticks: int = 20
+    """A group that was idle for so long sleeps; 0: never. See `sleep`."""
     entry_bytes_max: int = 1 << 20
     """A log entry takes commands until it has this many bytes; one larger command goes alone."""
     entry_commands_max: int = 4096
@@ -41,6 +43,8 @@ class EngineSettings:
     """Kept below a checkpoint, so that a follower that was away for a moment needs no snapshot."""
     log_bytes_max: int = 1 << 30
     """Of all shards together. Beyond it the replica that holds the oldest segment takes a checkpoint. See `checkpointing`."""
+    scrub_bytes_per_second: int = 2 << 20
+    """0: no scrub. See `scrub`."""
     learner_lag_entries_max: int = 64
     """A learner this close to the leader's last entry counts as caught up (thesis §4.2.1: before it gets a vote)."""
     snapshots_out_max: int = 2
@@ -58,3 +62,7 @@ class EngineSettings:
     """See `RaftConfig.push_commits`. Measured: with 16 busy shards these would be half of all messages."""
     disk_free_bytes_min: int = 256 << 20
     """Below it writes are refused and leaderships are handed over; votes go on. See `disk_room`."""
+    memory_reserve_bytes: int = 256 << 20
+    """The same of free memory."""
+    backlog_bytes_max: int = 128 << 20
+    """Entries of all shards that wait in memory for a disk that is full or slow: the windows of 16 leaders."""

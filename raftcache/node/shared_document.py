@@ -6,34 +6,28 @@
 Rules of this file:
 - a document is changed by compare-and-swap on its epoch and nothing else; a change is a pure function, applied to whatever is
   there, so a lost race or an unknown outcome is answered by reading again;
+- a change is stored (`stored_document`) and sent as a patch. A patch is applied only to the epoch before its own; a node that
+  the kept patches do not reach gets the whole document;
 - a node that missed a push asks a random node every two seconds;
 - a copy may be old. Whoever must know what is wanted now reads the catalog: `update` with a function that changes nothing.
 
 The directory is such a document. Another one needs a `DocumentKind` and a `Copy`.
 """
 
-import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
-from raftcache.kv.operations import (
-    SYSTEM_NAMESPACE,
-    Comparison,
-    Condition,
-    ConditionKind,
-    Get,
-    GetResult,
-    Put,
-    WriteResult,
-)
+from raftcache.kv.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult, WriteResult
 from raftcache.kv.slots import SHARD_WIDE
-from raftcache.node.api import OneReply, Reply, ReplySink, Request
+from raftcache.node.api import OneReply, ReplySink, Request
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
+from raftcache.node.stored_document import EPOCH, Document, StoredDocument
 from raftcache.node.surroundings import OnReply, Surroundings
 
 UPDATE_TIMEOUT_NS = 5_000 * MS
@@ -43,26 +37,27 @@ UPDATE_ATTEMPTS_MAX = 10
 ASK_EVERY_TICKS = 20
 """A node that missed a push asks after 2 s at the latest."""
 PUSH_TIMEOUT_NS = 2_000 * MS
+RECENT_PATCHES_MAX = 64
+"""Kept in memory for other nodes: those of some busy seconds."""
+PATCH_BYTES_MAX = 1 << 20
+"""Of the patches in one message. Beyond that the whole document is smaller."""
 
-_EPOCH = struct.Struct("<Q")
+_PATCH = b"\n"
+"""Stands before each patch of a message, after the epoch of the last one. No document begins with it, no patch contains it."""
 
-
-class Document(Protocol):
-    """Immutable. Its epoch is the version of the key that holds it in the catalog, and grows by one with each change."""
-
-    @property
-    def epoch(self) -> int: ...
-    def encode(self) -> bytes: ...
+Read = Callable[[Get | Scan, Callable[[object], None]], None]
+"""Reads the catalog, and calls back with the result or the error."""
+OnRead = Callable[[RaftCacheError | None], None]
 
 
 def pack(document: Document) -> bytes:
-    """The document as nodes send it to each other: its epoch, then what the catalog holds."""
-    return _EPOCH.pack(document.epoch) + document.encode()
+    """The whole document as nodes send it to each other: its epoch, then its encoding."""
+    return EPOCH.pack(document.epoch) + document.encode()
 
 
 def unpack(payload: bytes) -> tuple[bytes, int]:
-    """What the catalog holds, and the epoch. Raises: `struct.error`."""
-    return payload[_EPOCH.size :], _EPOCH.unpack_from(payload)[0]
+    """The encoding, and the epoch. Raises: `struct.error`."""
+    return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
 D = TypeVar("D", bound=Document)
@@ -82,6 +77,14 @@ class Copy(Protocol[D]):
 
     def decode(self, data: bytes, epoch: int) -> D:
         """Raises: `UnsupportedVersion`; `ValueError`, `KeyError`, `TypeError`, `AttributeError` for what is none."""
+        ...
+
+    def patch_between(self, old: D, new: D) -> bytes | None:
+        """None where the whole document must be written; never again after the first patch."""
+        ...
+
+    def patched(self, old: D, patch: bytes, epoch: int) -> D:
+        """Raises: as `decode`."""
         ...
 
 
@@ -115,6 +118,12 @@ class SharedDocument(Generic[D]):
         self._submit_to = submit
         self._ticks = 0
         self._pushed_epoch = 0
+        self._stored = StoredDocument(kind.key)
+        self._has_base = False
+        """The catalog is known to hold a base and patches."""
+        self._recent: list[bytes] = []
+        """The patches that led to `_recent_epoch`, oldest first, without a gap."""
+        self._recent_epoch = 0
 
     # --- Changing it --------------------------------------------------------------------------------------------------
 
@@ -122,64 +131,153 @@ class SharedDocument(Generic[D]):
         """Applies `transform` to the document in the catalog. `done` gets the document as it then stands, or the error.
 
         `transform` is pure, returns the same object where nothing is to change, and may raise a `RaftCacheError`.
+        After a write with an unknown outcome, every failure of the catalog is `OutcomeUnknown`: that write may still commit.
         """
         self._attempt(transform, done, UPDATE_ATTEMPTS_MAX)
 
-    def _attempt(self, transform: Callable[[D], D], done: Callable[[D | RaftCacheError], None], attempts: int) -> None:
+    def _attempt(
+        self,
+        transform: Callable[[D], D],
+        done: Callable[[D | RaftCacheError], None],
+        attempts: int,
+        *,
+        in_doubt: bool = False,
+    ) -> None:
+        def fail(error: RaftCacheError) -> None:
+            if in_doubt:
+                error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
+            elif isinstance(error, DeadlineExpired):
+                error = DeadlineExpired(
+                    "the catalog (shard 0) did not answer in time; a change needs a majority of its replicas"
+                )
+            done(error)
+
         if attempts == 0:
-            done(Unavailable("the document kept changing under this change; try again"))
+            fail(Unavailable("the document kept changing under this change; try again"))
             return
 
-        def on_read(reply: Reply) -> None:
-            if isinstance(reply.result, RaftCacheError):
-                done(reply.result)
+        def on_read(error: RaftCacheError | None) -> None:
+            if error is not None:
+                fail(error)
                 return
-            assert isinstance(reply.result, GetResult), f"a Get was answered by {type(reply.result).__name__}"
-            entry = reply.result.entry
-            if entry is None and self._copy.newest.epoch:
-                # Somebody made the document after it was looked for.
-                self._attempt(transform, done, attempts - 1)
-                return
+            current = self._copy.newest
             try:
-                current = self._copy.newest if entry is None else self._copy.decode(entry.value, entry.version)
                 changed = transform(current)
             except RaftCacheError as refusal:
                 done(refusal)
                 return
             if changed is current:
-                self._copy.adopt(current)
                 done(current)
-                return
-            self._write(current, changed, on_written)
+            else:
+                self._write(current, changed, on_written)
 
         def on_written(outcome: D | RaftCacheError | None) -> None:
             if outcome is None or isinstance(outcome, OutcomeUnknown):
-                self._attempt(transform, done, attempts - 1)
-                return
-            if not isinstance(outcome, RaftCacheError):
-                self._copy.adopt(outcome)
-            done(outcome)
+                self._attempt(transform, done, attempts - 1, in_doubt=in_doubt or outcome is not None)
+            elif isinstance(outcome, RaftCacheError):
+                fail(outcome)
+            else:
+                done(outcome)
 
-        self._submit(Get(self._kind.key, namespace=SYSTEM_NAMESPACE), on_read)
+        self._renew(self._submit, on_read, epoch_min=self._copy.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
         """`done` gets None where somebody else was faster."""
-        key, data = self._kind.key, changed.encode()
-        unchanged = Condition(key, ConditionKind.VERSION, Comparison.EQUAL, number=current.epoch)
+        epoch, patch = current.epoch + 1, self._copy.patch_between(current, changed)
+        # This node goes on with what the others will decode, not with `changed`.
+        operation: Operation
+        if patch is None:
+            data = changed.encode()
+            outcome = self._copy.decode(data, epoch)
+            operation = self._stored.write_whole(data, epoch)
+        else:
+            outcome = self._copy.patched(current, patch, epoch)
+            operation = self._stored.write_patch(patch, outcome, has_base=self._has_base)
 
-        def on_put(reply: Reply) -> None:
-            if isinstance(reply.result, RaftCacheError):
-                done(reply.result)
+        def on_result(result: object) -> None:
+            if isinstance(result, RaftCacheError):
+                done(result)
                 return
-            assert isinstance(reply.result, WriteResult), f"a Put was answered by {type(reply.result).__name__}"
-            done(self._copy.decode(data, current.epoch + 1) if reply.result.succeeded else None)
+            assert isinstance(result, (WriteResult, TransactionResult)), f"a write was answered by {result}"
+            if result.succeeded:
+                self._adopt(outcome, [] if patch is None else [patch])
+            done(outcome if result.succeeded else None)
 
-        self._submit(Put(key, data, (unchanged,), namespace=SYSTEM_NAMESPACE), on_put)
+        self._submit(operation, on_result)
 
-    def _submit(self, operation: Get | Put, callback: Callable[[Reply], None]) -> None:
+    def _submit(self, operation: Operation, on_result: Callable[[object], None]) -> None:
         deadline_ns = self._surroundings.clock.monotonic_ns() + UPDATE_TIMEOUT_NS
         request = Request(None, operation, Slot(-1), deadline_ns, shard=CATALOG_SHARD)
-        self._submit_to([request], OneReply(callback))
+        self._submit_to([request], OneReply(lambda reply: on_result(reply.result)))
+
+    # --- Reading it ---------------------------------------------------------------------------------------------------
+
+    def _renew(self, read: Read, done: OnRead, *, epoch_min: int = 0) -> None:
+        """Makes the copy at least as new as the catalog is now. Fails if the catalog has less than `epoch_min`: a copy that is
+        ahead of a later linearizable read did not come from this catalog, and must not count as confirmed."""
+
+        def on_head(result: object) -> None:
+            if not isinstance(result, GetResult):
+                done(_as_error(result))
+            elif (result.entry.version if result.entry is not None else 0) < epoch_min:
+                done(Unavailable(f"this node's copy has epoch {epoch_min}, which the catalog has not reached"))
+            elif result.entry is None:
+                done(None)
+            elif result.entry.value:
+                done(_refusal_of(partial(self._take_whole, result.entry.value, result.entry.version)))
+            else:
+                self._has_base = True
+                self._catch_up(read, result.entry.version, done, from_base=False)
+
+        read(self._stored.read_head(), on_head)
+
+    def _catch_up(self, read: Read, epoch: int, done: OnRead, *, from_base: bool) -> None:
+        """Reads the patches up to `epoch`, page by page, and the base where they do not reach back to the copy."""
+        known = self._copy.newest.epoch
+        if known >= epoch:
+            done(None)
+            return
+
+        def on_result(result: object) -> None:
+            error = _refusal_of(partial(self._take_stored, result))
+            stuck = self._copy.newest.epoch == known
+            if error is not None:
+                done(error)
+            elif stuck and from_base:
+                done(Unavailable(f"the catalog holds nothing that leads from epoch {known} to {epoch}"))
+            else:
+                self._catch_up(read, epoch, done, from_base=stuck)
+
+        read(self._stored.read_base() if from_base else self._stored.read_patches(after=known, until=epoch), on_result)
+
+    def _take_stored(self, result: object) -> None:
+        if isinstance(result, ScanResult):
+            if result.entries:
+                last_epoch = self._stored.epoch_of(result.entries[-1].key)
+                self._take_patches([entry.value for entry in result.entries], last_epoch)
+        elif isinstance(result, GetResult) and result.entry is not None:
+            self._take_whole(*unpack(result.entry.value))
+        else:
+            raise _as_error(result)
+
+    def _take_whole(self, data: bytes, epoch: int) -> None:
+        if epoch > self._copy.newest.epoch:
+            self._copy.adopt(self._copy.decode(data, epoch))
+
+    def _take_patches(self, patches: list[bytes], last_epoch: int) -> None:
+        """Applies those that are new here, unless one is missing before them."""
+        document = self._copy.newest
+        behind = last_epoch - document.epoch
+        if 0 < behind <= len(patches):
+            for patch in patches[-behind:]:
+                document = self._copy.patched(document, patch, document.epoch + 1)
+            self._adopt(document, patches[-behind:])
+
+    def _adopt(self, document: D, patches: list[bytes]) -> None:
+        if document.epoch > self._copy.newest.epoch:
+            earlier = self._recent if self._recent_epoch + len(patches) == document.epoch else []
+            self._recent, self._recent_epoch = (earlier + patches)[-RECENT_PATCHES_MAX:], document.epoch
+            self._copy.adopt(document)
 
     # --- Spreading it -------------------------------------------------------------------------------------------------
 
@@ -195,44 +293,62 @@ class SharedDocument(Generic[D]):
 
     def on_applied(self, catalog: Replica) -> None:
         """The catalog's own replica is the first to see a new document: it has just applied it."""
-        assert catalog.machine is not None, "only called after an apply"
-        result = catalog.machine.read(Get(self._kind.key, namespace=SYSTEM_NAMESPACE), SHARD_WIDE)
-        if isinstance(result, GetResult) and result.entry is not None:
-            try:
-                self._take(result.entry.value, result.entry.version)
-            except UnsupportedVersion as error:
+        machine = catalog.machine
+        assert machine is not None, "only called after an apply"
+
+        def done(error: RaftCacheError | None) -> None:
+            if error is not None:
                 # This node keeps what it understood last.
                 self._report(error)
 
+        self._renew(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
+
     def on_asked(self, payload: bytes) -> bytes:
-        """Another node tells the epoch of its copy: answer with the document where ours is newer, else with nothing.
+        """Another node tells the epoch of its copy: answer with what it lacks. Raises: `struct.error`."""
+        return self._since(EPOCH.unpack(payload)[0])
 
-        Raises: `struct.error`.
-        """
-        (epoch,) = _EPOCH.unpack(payload)
-        return pack(self._copy.newest) if self._copy.newest.epoch > epoch else b""
+    def on_pushed(self, payload: bytes) -> bytes:
+        """A document or patches from another node; old ones are ignored. Where the patches do not reach back to the copy, the
+        answer is its epoch. Raises: see `Copy.decode`."""
+        if len(payload) <= EPOCH.size:
+            return b""
+        data, epoch = unpack(payload)
+        if not data.startswith(_PATCH):
+            self._take_whole(data, epoch)
+            return b""
+        self._take_patches(data.split(_PATCH)[1:], epoch)
+        return EPOCH.pack(self._copy.newest.epoch) if self._copy.newest.epoch < epoch else b""
 
-    def on_pushed(self, payload: bytes) -> None:
-        """A document from another node; older ones are ignored. Raises: see `Copy.decode`."""
-        if len(payload) > _EPOCH.size:
-            self._take(*unpack(payload))
-
-    def _take(self, data: bytes, epoch: int) -> None:
-        if epoch > self._copy.newest.epoch:
-            self._copy.adopt(self._copy.decode(data, epoch))
+    def _since(self, epoch: int) -> bytes:
+        """The message for a node that has this epoch; empty if it lacks nothing."""
+        newest = self._copy.newest
+        behind = newest.epoch - epoch
+        if behind <= 0:
+            return b""
+        if self._recent_epoch == newest.epoch and behind <= len(self._recent):
+            patches = _PATCH.join(self._recent[-behind:])
+            if len(patches) <= PATCH_BYTES_MAX:
+                return EPOCH.pack(newest.epoch) + _PATCH + patches
+        return pack(newest)
 
     def _push(self) -> None:
-        self._pushed_epoch = self._copy.newest.epoch
-        payload = pack(self._copy.newest)
+        epoch = self._copy.newest.epoch
+        # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
+        payload = self._since(max(self._pushed_epoch, epoch - max(1, len(self._recent))))
+        self._pushed_epoch = epoch
         for node in sorted(self._places.directory.nodes):
             if node != self._places.node:
-                self._request(node, self._kind.pushed, payload, lambda _: None)
+                self._request(node, self._kind.pushed, payload, partial(self._on_push_answered, node))
+
+    def _on_push_answered(self, node: NodeId, answer: bytes | RaftCacheError) -> None:
+        if isinstance(answer, bytes) and len(answer) == EPOCH.size:
+            self._request(node, self._kind.pushed, self.on_asked(answer), lambda _: None)
 
     def _ask(self) -> None:
         others = [node for node in self._places.nodes() if node != self._places.node]
         if others:
             node = self._surroundings.random.choice(others)
-            self._request(node, self._kind.asked, _EPOCH.pack(self._copy.newest.epoch), self._on_told)
+            self._request(node, self._kind.asked, EPOCH.pack(self._copy.newest.epoch), self._on_told)
 
     def _on_told(self, payload: bytes | RaftCacheError) -> None:
         if isinstance(payload, RaftCacheError):
@@ -251,3 +367,15 @@ class SharedDocument(Generic[D]):
         self._surroundings.observer.event(
             "bad_request_from_node", from_node=self._places.node, error=str(error) or repr(error)
         )
+
+
+def _as_error(result: object) -> RaftCacheError:
+    return result if isinstance(result, RaftCacheError) else Unavailable(f"the catalog answered a read by {result}")
+
+
+def _refusal_of(action: Callable[[], None]) -> RaftCacheError | None:
+    try:
+        action()
+    except RaftCacheError as error:
+        return error
+    return None

@@ -27,6 +27,9 @@ from raftcache.storage.state import (
     OutgoingCheckpoint,
 )
 
+PACE_BYTES_MIN = 64 << 10
+"""Per second: a chunk every 8 s. A receiver gives up after 30 s of silence."""
+
 
 class Snapshots:
     """See the module. One per node; everything runs on the loop."""
@@ -90,8 +93,21 @@ class Snapshots:
         self._sending[pair] = meta.index
         outgoing = InstallSnapshot(message.to, message.from_, message.term, meta)
         self._surroundings.network.send_snapshot(
-            node, replica.shard, outgoing, reader, lambda ok: self._on_sent(replica, message.to, reader, ok)
+            node,
+            replica.shard,
+            outgoing,
+            reader,
+            lambda ok: self._on_sent(replica, message.to, reader, ok),
+            lambda: self._pace(replica.shard, node),
         )
+
+    def _pace(self, shard: ShardId, node: NodeId) -> int:
+        """All new replicas share `ops.bytes-per-second` equally. A member that has fallen behind is not held up."""
+        directory = self._places.directory
+        limit, listed = directory.settings.ops_bytes_per_second, directory.shards.get(shard)
+        if not limit or listed is None or listed.receiver() != node:
+            return 0
+        return max(PACE_BYTES_MIN, limit // sum(each.receiver() is not None for each in directory.shards.values()))
 
     def _on_sent(self, replica: Replica, to: ReplicaId, reader: OutgoingCheckpoint, ok: bool) -> None:
         self._sending.pop((replica.replica_id, to), None)
@@ -158,6 +174,9 @@ class Incoming:
     def add(self, chunk: bytes) -> None:
         """Raises: `StorageFull`, `Corruption`; the transport then aborts."""
         self._incoming.add(chunk)
+
+    def is_behind(self, resume: Callable[[], None]) -> bool:
+        return self._incoming.is_behind(resume)
 
     def finish(self, done: Callable[[bool], None]) -> None:
         """All chunks are there. `done` says whether the snapshot was verified and handed to the core."""

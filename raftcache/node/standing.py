@@ -5,6 +5,7 @@
 
 With one full disk and one dead node of three there is a leader, but no majority can store what it proposes. Writes would wait
 for ever, and deletes behind them. So the leader refuses writes, and those that wait already get the last room of the full disk.
+Deletes go on in that room. They are refused too when it runs out, or when the full replica is too far behind to reach them.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.ids import NodeId, ReplicaId
 from raftcache.node.agenda import Agenda
+from raftcache.node.disk_room import DiskRoom
 from raftcache.node.kinds import KIND_WILLING
 from raftcache.node.log_delay import Delays
 from raftcache.node.places import Places
@@ -30,6 +32,8 @@ ASK_TIMEOUT_NS = 1_000 * MS
 
 FAST = Delays(0, 0)
 _STANDING = struct.Struct("<?QQ?")
+_WHOLE = struct.Struct("<?QQQ???")
+"""From feature level `REPAIR` on."""
 NO_REPLICA_NAMED = bytes(8)
 """Asks about the node only."""
 
@@ -43,14 +47,20 @@ class Standing:
     delays: Delays = FAST
     """How long its log takes. A node of 0.1.0 does not say, and counts as fast."""
     has_room: bool = True
+    takes_deletes: bool = True
 
-    def encode(self) -> bytes:
-        return _STANDING.pack(self.willing, *self.delays, self.has_room)
+    def encode(self, *, whole: bool) -> bytes:
+        if whole:
+            return _WHOLE.pack(self.willing, *self.delays, self.has_room, self.takes_deletes)
+        return _STANDING.pack(self.willing, self.delays.now_ns, self.delays.worst_ns, self.has_room)
 
     @staticmethod
     def decode(answer: bytes | RaftCacheError) -> Standing:
         if isinstance(answer, RaftCacheError):
             return Standing()
+        if len(answer) == _WHOLE.size:
+            willing, now_ns, worst_ns, steady_ns, measured, has_room, takes_deletes = _WHOLE.unpack(answer)
+            return Standing(willing, Delays(now_ns, worst_ns, steady_ns, measured), has_room, takes_deletes)
         if len(answer) != _STANDING.size:
             return Standing(answer == b"\1")
         willing, now_ns, worst_ns, has_room = _STANDING.unpack(answer)
@@ -61,10 +71,22 @@ UNHEARD = Standing()
 """Assumed of a node that has not answered yet."""
 
 
+@dataclass(slots=True)
+class Shortage:
+    """Whether a leader's log moves while room is short."""
+
+    blank: int = 0
+    """The index of the last entry that was proposed to push the others through."""
+    applied: int = -1
+    """The applied index at the last look, if entries were waiting."""
+
+
 class Majorities:
     """Whether the shards led here have a majority with room. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, agenda: Agenda) -> None:
+    def __init__(self, surroundings: Surroundings, places: Places, agenda: Agenda, room: DiskRoom) -> None:
+        self._room = room
+        self._shortages: dict[ReplicaId, Shortage] = {}
         self._network = surroundings.network
         self._clock = surroundings.clock
         self._places = places
@@ -79,12 +101,13 @@ class Majorities:
         if self._ticks % ASK_EVERY_TICKS:
             return
         places = self._places
+        before, self._shortages = self._shortages, {}
         for replica in places.replicas.values():
             if replica.leads:
-                self._judge(replica)
+                self._judge(replica, before.get(replica.replica_id))
             else:
                 # Otherwise it would refuse writes for an old reason when it leads again.
-                replica.short = ""
+                replica.short, replica.jammed = "", False
         deadline_ns = self._clock.monotonic_ns() + ASK_TIMEOUT_NS
         for node in sorted(places.directory.nodes):
             if node != places.node and self._network.connected(node):
@@ -94,21 +117,39 @@ class Majorities:
         if not isinstance(answer, RaftCacheError):
             self.told[node] = Standing.decode(answer)
 
-    def _judge(self, replica: Replica) -> None:
+    def _judge(self, replica: Replica, shortage: Shortage | None) -> None:
+        full = self._needed(replica, [node for node, there in self.told.items() if not there.has_room])
+        begins = bool(full) and not replica.short
+        listed = self._places.directory.nodes
+        where = " and ".join(listed[node].name if node in listed else f"node {node}" for node in full)
+        replica.short = f"no majority of its replicas has room: disk or memory is full on {where}" if full else ""
+        replica.jammed = False
+        if full or self._room.refusing:
+            cramped = self._needed(replica, [node for node in full if not self.told[node].takes_deletes])
+            replica.jammed = self._push(replica, shortage or Shortage(), anyway=begins) or bool(cramped)
+
+    def _push(self, replica: Replica, shortage: Shortage, *, anyway: bool) -> bool:
+        """Pushes entries through that wait for room. Returns whether that was tried before, in vain."""
+        raft = replica.raft
+        stands, tried = raft.applied == shortage.applied, shortage.blank > raft.applied
+        if anyway or (stands and not tried):
+            # An entry without data takes the last room of the full disk, and all entries before it with it.
+            raft.propose_blank()
+            shortage.blank = raft.last_index
+            self._agenda.touch(replica)
+        shortage.applied = raft.applied if raft.applied < raft.last_index else -1
+        self._shortages[replica.replica_id] = shortage
+        return stands and tried
+
+    def _needed(self, replica: Replica, unable: list[NodeId]) -> list[NodeId]:
+        """Those of `unable` that vote in the replica's group, if it has no majority without them."""
+        if not unable:
+            return []
         places, configuration = self._places, replica.raft.configuration
         nodes = {peer: places.node_of(peer) for peer in (*configuration.voters, *configuration.voters_outgoing)}
-        full = sorted(
-            {node for node in nodes.values() if node is not None and not self.told.get(node, UNHEARD).has_room}
-        )
         able = {
-            peer: node == places.node or (node is not None and node not in full and self._network.connected(node))
+            peer: node == places.node or (node is not None and node not in unable and self._network.connected(node))
             for peer, node in nodes.items()
         }
-        short = bool(full) and joint_vote(configuration.voters, configuration.voters_outgoing, able) is VoteResult.LOST
-        if short and not replica.short:
-            # An entry without data takes the last room of the full disk, and all entries before it with it.
-            replica.raft.propose_blank()
-            self._agenda.touch(replica)
-        listed = places.directory.nodes
-        where = " and ".join(listed[node].name if node in listed else f"node {node}" for node in full)
-        replica.short = f"no majority of its replicas has room: the disk is full on {where}" if short else ""
+        lost = joint_vote(configuration.voters, configuration.voters_outgoing, able) is VoteResult.LOST
+        return sorted(node for node in unable if node in nodes.values()) if lost else []

@@ -24,6 +24,8 @@ from raftcache.node.surroundings import Surroundings
 
 CHECK_SPACE_EVERY_TICKS = 10
 """Each state that was stored is checked as well."""
+RECOUNT_EVERY_TICKS = 50
+"""While replicas sleep, the running total of the memtables is corrected so often: states are replaced, and leave."""
 FINGERPRINTS_PER_TICK = 2
 """Steps of `Machine.extend_fingerprints`, of about a millisecond each: a million keys take 13 s after their state is loaded."""
 EXPIRIES_PER_TICK = 4
@@ -51,6 +53,7 @@ class StateUpkeep:
     def __init__(self, surroundings: Surroundings, places: Places, lifecycle: Lifecycle) -> None:
         self._surroundings = surroundings
         self._replicas = places.replicas
+        self._awake = places.awake
         self._lifecycle = lifecycle
         self._ticks = 0
         self._unstored_bytes = 0
@@ -59,7 +62,7 @@ class StateUpkeep:
         """To be stored in the next slices, because an apply brought half as much."""
         self._storing: dict[ReplicaId, Replica] = {}
         """Replicas with frozen records, in the order in which they are stored."""
-        self._flushing: dict[ReplicaId, Callable[[], None]] = {}
+        self._flushing: dict[ReplicaId, list[Callable[[], None]]] = {}
         """Whom to tell when a state is stored whole."""
         self._scheduled = False
 
@@ -68,13 +71,15 @@ class StateUpkeep:
         self._ticks += 1
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         unstored_bytes = 0
-        for replica in list(self._replicas.values()):
+        replicas = self._awake if self._ticks % RECOUNT_EVERY_TICKS else self._replicas
+        whole = len(replicas) == len(self._replicas)
+        for replica in list(replicas.values()):
             machine = replica.machine
             if replica.stopped or machine is None:
                 continue
             unstored_bytes += machine.unstored_bytes
             try:
-                if self._ticks % CHECK_SPACE_EVERY_TICKS == 0:
+                if self._ticks % CHECK_SPACE_EVERY_TICKS == 0 and not replica.asleep:
                     self._check_space(replica)
                 if fingerprints_left and not machine.checks_all_misses:
                     fingerprints_left -= 1
@@ -84,7 +89,8 @@ class StateUpkeep:
                     machine.expiries.extend()
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
-        self._unstored_bytes = unstored_bytes
+        if whole:
+            self._unstored_bytes = unstored_bytes
         self._go_on()
 
     def applied(self, replica: Replica, before_bytes: int) -> None:
@@ -107,10 +113,9 @@ class StateUpkeep:
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
         """Stores the whole state as it will be at some moment; calls `then` when it is done, and in any case. The replica's
-        `machine.flushed` says which state that is; it is None where this failed."""
-        assert replica.replica_id not in self._flushing, f"replica {replica.replica_id} is being flushed"
+        `machine.flushed` says which state that is; it is None where this failed. A second caller joins the flush in progress."""
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to flush"
-        self._flushing[replica.replica_id] = then
+        self._flushing.setdefault(replica.replica_id, []).append(then)
         if not replica.machine.storing:
             self._begin(replica, replica.machine.begin_flush)
 
@@ -176,8 +181,7 @@ class StateUpkeep:
 
     def _end(self, replica: Replica) -> None:
         self._storing.pop(replica.replica_id, None)
-        then = self._flushing.pop(replica.replica_id, None)
-        if then is not None:
+        for then in self._flushing.pop(replica.replica_id, []):
             then()
 
     # --- Space --------------------------------------------------------------------------------------------------------

@@ -5,16 +5,20 @@ Rules of this file:
 - the leader's answer decides what is said of a shard; if two replicas claim to lead, the one with the higher term.
 """
 
+from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 from raftcache.feature_level import BASE, BUILD_IN_STATUS, CLUSTER_SETTINGS, NEWEST
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.cluster_changes import ReplicaChange
-from raftcache.node.directory import Directory, DirectoryShard, settings_as_text
+from raftcache.node.cluster_settings import settings_as_text
+from raftcache.node.directory import Directory, DirectoryShard
 from raftcache.node.engine import Engine
-from raftcache.node.log_delay import leaves
 from raftcache.node.membership import failure_tolerance
+from raftcache.node.problems import find
+from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.raft.messages import Role
 
@@ -25,44 +29,13 @@ ROLE_NAMES = {
     Role.LEADER: "leader",
 }
 
-STUCK_MS = 5_000
-"""A write to the log that takes this long is a problem, however slow the other nodes' disks are."""
+STEP_SHARDS = 100
+"""Described between two turns of the event loop: a few milliseconds."""
 
 
 def local_status(engine: Engine, *, version: str, build: str, shards: list[int] | None = None) -> dict[str, Any]:
     """This node's answer to `KIND_STATUS`, with all replicas, or with those of the given `shards`."""
-    replicas = []
-    for replica in engine.replicas.values():
-        if shards is not None and replica.shard not in shards:
-            continue
-        raft = replica.raft
-        replicas.append(
-            {
-                "replica": replica.replica_id,
-                "shard": replica.shard,
-                "role": ROLE_NAMES[raft.role] if not replica.stopped else "unknown",
-                "stopped": replica.stopped,
-                "full": replica.full or replica.short,
-                "term": raft.term,
-                "leader": raft.leader,
-                "commit": raft.commit,
-                "applied": raft.applied,
-                "last": raft.last_index,
-                "configured": raft.configuration_index,
-                "promotable": raft.promotable(),
-                "keys": replica.machine.record_count if replica.machine is not None else -1,
-                "voters": list(raft.configuration.voters),
-                "learners": list(raft.configuration.learners),
-                "voters_outgoing": list(raft.configuration.voters_outgoing),
-                "match": {str(p): [x.match, x.recent_active] for p, x in raft.progress.items()}
-                if replica.leads
-                else {},
-                "behind": [p for p in raft.configuration.voters if replica.leads and raft.needs_snapshot(p)],
-                "waiting_for": engine.reconciler.waiting_for.get(replica.shard, ""),
-                "undecided": engine.comparison.undecided.get(replica.shard, []) if replica.leads else [],
-                "disagreement": engine.reconciler.disagreements.get(replica.shard, "") if replica.leads else "",
-            }
-        )
+    replicas = [_report(engine, each) for each in engine.replicas.values() if shards is None or each.shard in shards]
     absent = [
         {"replica": replica_id, "shard": absent.shard, "reason": absent.reason}
         for replica_id, absent in engine.lifecycle.absent.items()
@@ -75,22 +48,72 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
         "feature_level": NEWEST,
         "epoch": engine.directory.epoch,
         "refusing": engine.room.refusing,
+        **({"repairing": engine.log_repair.problem} if engine.log_repair.problem else {}),
+        **({"stalled_ops": stalled} if (stalled := engine.op_queue.stalled()) else {}),
         "refused": {str(node): why for node, why in engine.network.refusals().items()},
         "log_delay_ms": [engine.log.delay.now_ns() // MS, engine.log.delay.told().now_ns // MS],
+        **({"outpaced_ms": engine.log.delay.steady_ns() // MS} if engine.log.delay.outpaced else {}),
         "replicas": replicas,
         "absent": absent,
     }
 
 
+def _report(engine: Engine, replica: Replica) -> dict[str, Any]:
+    raft, configuration = replica.raft, replica.raft.configuration
+    report: dict[str, Any] = {
+        "replica": replica.replica_id,
+        "shard": replica.shard,
+        "role": ROLE_NAMES[raft.role] if not replica.stopped else "unknown",
+        "stopped": replica.stopped,
+        "term": raft.term,
+        "leader": raft.leader,
+        "commit": raft.commit,
+        "applied": raft.applied,
+        "last": raft.last_index,
+        "configured": raft.configuration_index,
+        "promotable": raft.promotable(),
+        "keys": replica.machine.record_count if replica.machine is not None else -1,
+        "voters": configuration.voters,
+        "learners": configuration.learners,
+        "voters_outgoing": configuration.voters_outgoing,
+    }
+    if limbo := engine.limbo.problem(replica):
+        report["limbo"] = limbo
+    elif replica.replaying and raft.promotable():
+        report["replaying"] = "it is applying its log"
+    # Every release reads these only in a leader's report.
+    if report["role"] == "leader":
+        report["full"] = replica.full or replica.short
+        report["match"] = {str(peer): (each.match, each.recent_active) for peer, each in raft.progress.items()}
+        report["behind"] = [voter for voter in configuration.voters if raft.needs_snapshot(voter)]
+        report["waiting_for"] = engine.reconciler.waiting_for.get(replica.shard, "")
+        report["undecided"] = engine.comparison.undecided.get(replica.shard, [])
+        report["disagreement"] = engine.reconciler.disagreements.get(replica.shard, "")
+    return report
+
+
 def cluster_info(directory: Directory, answers: dict[NodeId, dict[str, Any]]) -> ClusterInfo:
     """The cluster, from the directory and the nodes' answers. Nodes without an answer are down."""
+    info = ClusterInfo(directory.cluster, directory.epoch)
+    for _ in fill_in_steps(info, directory, answers):
+        continue
+    return info
+
+
+def fill_in_steps(info: ClusterInfo, directory: Directory, answers: dict[NodeId, dict[str, Any]]) -> Iterator[None]:
+    """`cluster_info` for a caller on the event loop, which lets it run between the steps."""
     reports: dict[ReplicaId, dict[str, Any]] = {
         report["replica"]: report for answer in answers.values() for report in answer["replicas"]
     }
-    info = ClusterInfo(directory.cluster, directory.epoch, feature_level=directory.feature_level)
+    info.feature_level = directory.feature_level
     info.settings = settings_as_text(directory.settings)
-    info.shards = [_shard_info(shard, reports) for shard in directory.shards.values()]
-    leaders = [shard.leader_node for shard in info.shards]
+    info.ops = directory.open_ops()
+    for listed in directory.shards.values():
+        info.shards.append(_shard_info(listed, reports))
+        if len(info.shards) % STEP_SHARDS == 0:
+            yield
+    leaders = Counter([shard.leader_node for shard in info.shards])
+    replicas = Counter([replica.node for shard in info.shards for replica in shard.replicas])
     for node in directory.nodes.values():
         answer = answers.get(node.node)
         info.nodes.append(
@@ -100,11 +123,14 @@ def cluster_info(directory: Directory, answers: dict[NodeId, dict[str, Any]]) ->
                 peer_address=node.peer_address,
                 client_address=node.client_address,
                 admin_address=node.admin_address,
+                labels=node.labels,
+                state=node.state.value,
+                started_ms=answer.get("started_ms", 0) if answer is not None else 0,
                 alive=answer is not None,
                 version=answer["version"] if answer is not None else "",
                 build=answer.get("build", "") if answer is not None else "",
-                replicas=sum(1 for shard in directory.shards.values() if shard.on_node(node.node)),
-                leaders=leaders.count(node.node),
+                replicas=replicas[node.node],
+                leaders=leaders[node.node],
                 catalog_voter=any(r.node == node.node for r in directory.shards[ShardId(0)].voters()),
                 feature_level=answer.get("feature_level", BASE) if answer is not None else 0,
                 election_timeout_ms=answer.get("election_timeout_ms", 0) if answer is not None else 0,
@@ -113,44 +139,10 @@ def cluster_info(directory: Directory, answers: dict[NodeId, dict[str, Any]]) ->
     # Nothing depends on a shard without slots: it is new, and has one voter at first.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
-    info.problems = [f"node {node.name} ({node.node}) does not answer" for node in info.nodes if not node.alive]
-    info.problems += _shard_problems(needed, reports)
-    for answering, answer in answers.items():
-        # Nodes of earlier releases do not tell.
-        if refusing := answer.get("refusing"):
-            info.problems.append(f"node {directory.nodes[answering].name} ({answering}): {refusing}")
-        name = directory.nodes[answering].name
-        info.notices += [f"node {name} ({answering}): {notice}" for notice in answer.get("notices", ())]
-        info.problems += [f"node {name} ({answering}): {problem}" for problem in answer.get("problems", ())]
-        info.problems += [
-            f"replica {absent['replica']} of shard {absent['shard']} is not running: {absent['reason']}"
-            for absent in answer["absent"]
-        ]
-    info.problems += _slow_disks(directory, answers)
-    info.problems += uneven_timeouts(info)
-    # Nodes that the directory does not list may be refused: they are of another cluster, or were removed.
-    refused = {NodeId(int(node)): why for answer in answers.values() for node, why in answer.get("refused", {}).items()}
-    info.problems += [
-        f"node {directory.nodes[node].name} ({node}) is refused by the other nodes: {why}"
-        for node, why in refused.items()
-        if node in directory.nodes
-    ]
-    known = min(node.feature_level for node in info.nodes) if info.nodes else 0
-    if known > info.feature_level:
-        info.notices.append(
-            f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache upgrade` raises it"
-        )
+    info.findings = find(directory, info, answers, reports)
+    info.problems = [finding.text for finding in info.findings if finding.severity == "problem"]
+    info.notices = [finding.text for finding in info.findings if finding.severity == "notice"]
     info.healthy = not info.problems
-    return info
-
-
-def uneven_timeouts(info: ClusterInfo) -> list[str]:
-    """A problem where nodes have different election timeouts: a leader's lease would outlast what the voters promise."""
-    timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
-    if len(set(timeouts.values())) <= 1:
-        return []
-    told = ", ".join(f"{name} {timeout_ms} ms" for name, timeout_ms in timeouts.items())
-    return [f"nodes have different election timeouts ({told}): give all of them the same settings in [raft]"]
 
 
 def level_refusals(info: ClusterInfo, level: int) -> list[str]:
@@ -224,44 +216,3 @@ def _membership(replica: ReplicaId, listed: str, best: dict[str, Any] | None, sh
     if replica in best["voters"]:
         return "voter"
     return "learner" if replica in best["learners"] else "joining"
-
-
-def _slow_disks(directory: Directory, answers: dict[NodeId, dict[str, Any]]) -> list[str]:
-    """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_MS`."""
-    # Nodes of earlier releases do not tell.
-    delays = {node: answer["log_delay_ms"] for node, answer in answers.items() if "log_delay_ms" in answer}
-    problems = []
-    for node, (now_ms, _) in delays.items():
-        best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
-        if now_ms >= STUCK_MS or leaves(here_ns=now_ms * MS, there_ns=best_ms * MS):
-            name = directory.nodes[node].name
-            problems.append(f"the disk of node {name} ({node}) is slow: a write to its log takes {now_ms} ms now")
-    return problems
-
-
-def _shard_problems(shards: list[ShardInfo], reports: dict[ReplicaId, dict[str, Any]]) -> list[str]:
-    problems = []
-    for shard in shards:
-        if shard.failure_tolerance < 0:
-            problems.append(f"shard {shard.shard} has lost its quorum")
-        elif shard.leader == NO_REPLICA:
-            problems.append(f"shard {shard.shard} has no leader")
-        for replica in shard.replicas:
-            stopped = reports.get(replica.replica, {}).get("stopped")
-            if stopped:
-                problems.append(f"replica {replica.replica} of shard {shard.shard} stopped: {stopped}")
-        leader = reports.get(shard.leader, {})
-        if full := leader.get("full"):
-            problems.append(f"shard {shard.shard} refuses writes: {full}")
-        if disagreement := leader.get("disagreement"):
-            problems.append(f"shard {shard.shard} has other members than the directory lists; waits for {disagreement}")
-        if undecided := leader.get("undecided"):
-            problems.append(
-                f"replicas {', '.join(map(str, undecided))} of shard {shard.shard} have different states, and no majority says "
-                "which is right: bring its other replicas back, or replace one of these"
-            )
-        problems += [
-            f"replica {replica} of shard {shard.shard} is behind and waits for a snapshot: it cannot lead yet"
-            for replica in leader.get("behind", ())
-        ]
-    return problems

@@ -38,6 +38,7 @@ class Network(Protocol):
         message: InstallSnapshot,
         source: OutgoingCheckpoint,
         on_done: Callable[[bool], None],
+        pace: Callable[[], int],
     ) -> None: ...
     def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
     def request_address(
@@ -46,6 +47,10 @@ class Network(Protocol):
     def connected(self, node: NodeId) -> bool: ...
     def resting(self, node: NodeId) -> bool:
         """Whether `node` was not reachable a moment ago: a request to it would be refused at once."""
+        ...
+
+    def stranger_at(self, node: NodeId) -> bool:
+        """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
         ...
 
     def greet(self, nodes: Iterable[NodeId]) -> None:
@@ -98,7 +103,15 @@ class Surroundings:
     """The files of a replica's state."""
     disk_free: Callable[[], int]
     """Bytes that are free on the disk of the data directory."""
+    memory_free: Callable[[], int]
+    """Bytes that the process may still allocate."""
+    cpu_ns: Callable[[], int]
+    """CPU time of the process so far."""
     fatal: Callable[[str], NoReturn]
     """Ends the process at once: going on could lose or invent data."""
     observer: Observer
+    cores: int = 1
+    """That this process may run on."""
     tracer: Tracer = NO_TRACER
+    realm: str = ""
+    """See `ids.in_realm`."""

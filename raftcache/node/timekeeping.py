@@ -19,10 +19,10 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import CACHE
-from raftcache.ids import ReplicaId, Term
+from raftcache.ids import ReplicaId, ShardId, Term
 from raftcache.node.agenda import Agenda
 from raftcache.node.kinds import KIND_TIME
-from raftcache.node.places import Places
+from raftcache.node.places import TEND_EVERY_TICKS, Places
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.node.surroundings import Surroundings
@@ -31,6 +31,8 @@ ASK_EVERY_NS: Final = 10_000 * MS
 """Wall clocks that were set count after this time."""
 CLOCKS_AGREE_MS: Final = 1_000
 """If the first majority's clocks are closer than this, nobody waits for the other voters."""
+ESTIMATES_AGREE_MS: Final = 100
+"""So far a voter's estimate may stray while its shard sleeps. Clocks that differ by 50 ppm cost two entries an hour."""
 
 _QUESTION = struct.Struct("<Q")
 """Replica."""
@@ -62,19 +64,21 @@ class Timekeeping:
         self._timeout_ns = surroundings.settings.tick_ns * surroundings.settings.election_timeout_ticks
         self._places = places
         self._agenda = agenda
-        self._polls: dict[Replica, Poll] = {}
+        self._polls: dict[ShardId, Poll] = {}
+        self._tended_every_ns = (TEND_EVERY_TICKS - 1) * surroundings.settings.tick_ns
 
     def tick(self) -> None:
         """Asks again where answers are missing or old."""
-        now_ns, polls, self._polls = self._clock.monotonic_ns(), self._polls, {}
-        for replica in self._places.replicas.values():
+        now_ns = self._clock.monotonic_ns()
+        for replica in self._places.tended():
+            poll = self._polls.pop(replica.shard, None)
             if not replica.leads:
                 continue
-            poll = polls.get(replica)
-            if poll is None or poll.term != replica.raft.term or now_ns - poll.began_ns >= ASK_EVERY_NS:
+            due_ns = ASK_EVERY_NS - (self._tended_every_ns if replica.asleep else 0)
+            if poll is None or poll.term != replica.raft.term or now_ns - poll.began_ns >= due_ns:
                 self.begin(replica)
                 continue
-            self._polls[replica] = poll
+            self._polls[replica.shard] = poll
             if not poll.done:
                 self._maybe_end(replica, poll, patient=now_ns - poll.began_ns < self._timeout_ns // 4)
             if not poll.done:
@@ -82,11 +86,11 @@ class Timekeeping:
 
     def begin(self, replica: Replica) -> None:
         """Asks the voters, once the leader has applied all entries of earlier terms. A majority has appended them by then."""
-        machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica)
+        machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
             return
         if replica.writes.needs_time or self._places.directory.feature_level >= CACHE or machine.time_of_day_ms:
-            poll = self._polls[replica] = Poll(term, self._clock.monotonic_ns())
+            poll = self._polls[replica.shard] = Poll(term, self._clock.monotonic_ns())
             self._ask(replica, poll)
 
     def on_asked(self, payload: bytes) -> bytes:
@@ -114,7 +118,7 @@ class Timekeeping:
 
     def _on_answer(self, replica: Replica, poll: Poll, voter: ReplicaId, answer: bytes | RaftCacheError) -> None:
         poll.waiting.discard(voter)
-        if poll.done or not replica.leads or replica.raft.term != poll.term:
+        if not replica.leads or replica.raft.term != poll.term:
             return
         if isinstance(answer, bytes) and len(answer) == _ANSWER.size:
             wall_ms, estimate_ms, log_term, counted_ms = _ANSWER.unpack(answer)
@@ -125,7 +129,17 @@ class Timekeeping:
             # An estimate is never ahead of its own log, and this voter's has all commands of the leader's.
             if log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
-        self._maybe_end(replica, poll, patient=True)
+            if replica.asleep:
+                self._check_estimate(replica, poll, estimate_ms)
+        if not poll.done:
+            self._maybe_end(replica, poll, patient=True)
+
+    def _check_estimate(self, replica: Replica, poll: Poll, estimate_ms: int) -> None:
+        """Only an entry corrects a voter's estimate, and only a leader that is awake proposes one for that (`expiry`)."""
+        lo_ms = replica.time.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
+        hi_ms = replica.time.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
+        if replica.machine is not None and replica.machine.expiring and not lo_ms <= estimate_ms < hi_ms:
+            replica.wake()
 
     def _maybe_end(self, replica: Replica, poll: Poll, *, patient: bool) -> None:
         walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.time, self._clock.monotonic_ns()

@@ -30,6 +30,8 @@ class Selection:
     """Empty: all."""
     previous: bool = False
     """Whether events say what was there before."""
+    everywhere: bool = False
+    """In all namespaces, also future ones."""
 
     def is_one_key(self) -> bool:
         """Whether `lo` is the only key."""
@@ -47,7 +49,7 @@ class Selection:
     def matches(self, change: Change) -> bool:
         """Whether the watcher is told of it."""
         return (
-            change.namespace == self.namespace
+            (change.namespace == self.namespace or self.everywhere)
             and self.lo <= change.key
             and (self.hi is None or change.key < self.hi)
             and (not self.kinds or change.kind in self.kinds)

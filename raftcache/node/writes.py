@@ -32,6 +32,7 @@ from raftcache.kv.operations import (
 from raftcache.kv.result_codec import error_of
 from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import Request
+from raftcache.node.holds import Holds
 from raftcache.node.requests import Requests
 from raftcache.node.results import deal_out
 from raftcache.node.shard_time import ShardTime
@@ -71,6 +72,7 @@ class Writes:
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
+        self._holds = Holds(surroundings.clock)
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """Batches in flight, by the index and term of their entry."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
@@ -89,6 +91,11 @@ class Writes:
         """Queues a write; the next `propose` takes it up. Evictions pass the others."""
         if type(request.operation) is Evict:
             self._queue.appendleft(request)
+        elif self._holds.by_slot and self._holds.passes(request):
+            place = 0
+            while place < len(self._queue) and type(self._queue[place].operation) is Evict:
+                place += 1
+            self._queue.insert(place, request)
         else:
             self._queue.append(request)
 
@@ -107,6 +114,8 @@ class Writes:
         )
 
     def _has_next(self) -> bool:
+        if self._holds.by_slot and self._queue and self._holds.stops(self._queue[0]):
+            return False
         return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
 
     def propose(self, machine: Machine, feature_level: int, now_ns: int) -> None:
@@ -160,6 +169,8 @@ class Writes:
             assert operation.writes(), "reads are never proposed"
             if type(operation) is not Put or request.stamp is not None or not operation.is_plain():
                 lone = puts = None
+                if request.hold is not None:
+                    self._holds.on_proposed(request.slot, request.hold)
                 if type(operation) is OpenSession:
                     opened += 1
                     _close_sessions(machine, batch, commands, opening=opened)

@@ -31,6 +31,7 @@ from raftcache.node.api import Consistency, Reply, Request
 from raftcache.node.directory import Directory, DirectoryNode, first_directory
 from raftcache.node.engine import Engine
 from raftcache.node.host import Host
+from raftcache.node.ops import Replicas
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS, EngineSettings
 from raftcache.node.surroundings import Surroundings
@@ -51,7 +52,9 @@ CATALOG = ShardId(0)
 SHARD = ShardId(1)
 PORT_BASE = 7000
 DATA = "data"
-SETTINGS = EngineSettings(patience_ns=2_000 * MS, log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=0)
+SETTINGS = EngineSettings(
+    patience_ns=2_000 * MS, log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=0, scrub_bytes_per_second=0
+)
 ROUNDS_MAX = 100_000
 TIMEOUT_NS = 5_000 * MS
 
@@ -185,7 +188,9 @@ class Network:
         message: InstallSnapshot,
         source: OutgoingCheckpoint,
         on_done: Callable[[bool], None],
+        pace: Callable[[], int],
     ) -> None:
+        self._nodes.paces.append(pace)
         life = self._owner.life
         over = False
 
@@ -227,6 +232,11 @@ class Network:
     def connected(self, node: NodeId) -> bool:
         peer = self._nodes.nodes.get(node)
         return peer is not None and peer.host is not None and not self._nodes.is_cut(self._owner.node, node)
+
+    def stranger_at(self, node: NodeId) -> bool:
+        port = int(self._owner.engine.directory.nodes[node].peer_address.rpartition(":")[2])
+        there = self._nodes.nodes.get(self._nodes.at_port(port))
+        return there is not None and there.host is not None and (there.node != node or there.host.cluster is None)
 
     def resting(self, node: NodeId) -> bool:
         del node
@@ -287,7 +297,13 @@ class Node:
     life: int = 0
     host: Host | None = None
     disk_free: int = 1 << 40
+    memory_free: int = 1 << 40
+    busy: bool = False
+    """All of its time is CPU time."""
     fatal_reason: str = ""
+    name: str = ""
+    realm: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
 
     @property
     def engine(self) -> Engine:
@@ -338,11 +354,14 @@ class Node:
                 data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
             ),
             disk_free=lambda: self.disk_free,
+            cpu_ns=lambda: self.clock.monotonic_ns() if self.busy else 0,
+            memory_free=lambda: self.memory_free,
             fatal=self.fatal,
             observer=self.observer,
+            realm=self.realm,
         )
-        entry = DirectoryNode(self.node, f"n{self.node}", self.address, self.address, self.address)
-        host = Host(surroundings, home, entry=entry, version="test", build="interpreted")
+        entry = DirectoryNode(self.node, self.name or f"n{self.node}", self.address, self.address, self.address)
+        host = Host(surroundings, home, entry=entry.labelled(self.labels), version="test", build="interpreted")
         self.host = host
         host.open()
 
@@ -407,6 +426,7 @@ class Nodes:
         """The largest answer between nodes so far."""
         self.transfers: list[tuple[NodeId, Callable[[bool], None]]] = []
         """Snapshots begun, and whom to tell when the connection breaks."""
+        self.paces: list[Callable[[], int]] = []
         self.hold_snapshots = False
         self.held_snapshots: list[Callable[[], None]] = []
         for _ in range(count):
@@ -672,7 +692,7 @@ def change(
     """Asks `asked` for a change of replicas; what it says."""
     assert asked.host is not None
     to = target.node if target is not None else None
-    return administer(nodes, asked.administration.change_replicas(shard, action=action, node=node.node, target=to))
+    return administer(nodes, asked.administration.change_replicas(Replicas(shard, action, node.node, to))).description
 
 
 def join(nodes: Nodes, node: Node, through: Node) -> None:

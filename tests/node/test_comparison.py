@@ -7,15 +7,16 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import InvalidRequest
+from raftcache.feature_level import CACHE
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.kv.footprint import record_footprint
 from raftcache.kv.layout import DEFAULT_PREFIX, RECORD_HEAD, hash_of, seal
 from raftcache.kv.machine import Machine
-from raftcache.kv.operations import GetResult, Result
+from raftcache.kv.operations import GetResult, OpenSession, Result, SessionResult, SessionStamp
 from raftcache.kv.slots import slot_of
 from raftcache.node.answers import wrap_error
 from raftcache.node.comparison import _VERDICT, COMPARE_EVERY_TICKS, COMPARE_TIMEOUT_NS, state_of_majority
-from raftcache.node.kinds import KIND_COMPARE
+from raftcache.node.kinds import KIND_COMPARE_TABLES
 from raftcache.node.settings import MS
 from tests.node.nodes import SHARD, TIMEOUT_NS, Call, Node, Nodes, administer
 
@@ -83,11 +84,42 @@ def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
     checkpoint(nodes, wrong)
     nodes.until(lambda: "state_lost" in wrong.observer.names(), "the difference to be noticed", ROUND)
     assert 1 == count_of(leader, "replicas_differ")
+    assert [[slot_of(KEY)]] == [fields["slots"] for fields in leader.observer.of("slots_differ")]
     agreed = agree(nodes)
     nodes.until(lambda: nodes.level() and agreed(), "the replicas to agree", 2 * ROUND)
     assert "snapshot_installed" in wrong.observer.names()
     assert [b"v"] * 3 == [value(nodes, node) for node in nodes]
     assert nodes.make_leader(wrong).leads()
+
+
+@pytest.mark.parametrize("part", ["sessions", "namespaces", "ownership"])
+def test_tables_beside_the_records_are_compared(part: str) -> None:
+    """A kept reply, a count or an epoch that differs decides later commands differently, though all records are equal."""
+    nodes, leader, (wrong, _) = written()
+    opened = nodes.ask(leader, OpenSession(), shard=SHARD).result
+    assert isinstance(opened, SessionResult)
+    nodes.put(leader, KEY, stamp=SessionStamp(opened.session, 1, 1))
+    nodes.until(nodes.level, "all to have it")
+    machine = machine_of(wrong)
+    if part == "sessions":
+        session = machine._sessions._sessions[opened.session]
+        session.unfold_runs()
+        session.replies[1] = 999
+    elif part == "namespaces":
+        machine.table.usage[0].record_bytes += 1
+    else:
+        machine.epoch += 1
+    nodes.until(agree(nodes), "the replicas to agree", 3 * ROUND)
+    assert [[part]] == [fields["parts"] for fields in leader.observer.of("replicas_differ")]
+    assert "snapshot_installed" in wrong.observer.names()
+
+
+def test_older_feature_level_is_asked_the_older_question() -> None:
+    """Replicas of 0.2.0 are still compared during an upgrade."""
+    nodes = Nodes(3, init=False)
+    nodes.init(1, feature_level=CACHE)
+    nodes.hold_calls = lambda call: call.kind == KIND_COMPARE_TABLES
+    nodes.until(agree(nodes), "the replicas to agree", 2 * ROUND)
 
 
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,10 +216,10 @@ def test_no_answer_is_no_agreement(earlier_release: bool, monkeypatch: pytest.Mo
     silent = followers[0].node
 
     def hold(call: Call) -> bool:
-        if call.kind != KIND_COMPARE or call.target != silent:
+        if call.kind != KIND_COMPARE_TABLES or call.target != silent:
             return False
         if earlier_release:
-            call.answer(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {KIND_COMPARE}")))
+            call.answer(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {call.kind}")))
         return True
 
     nodes.hold_calls = hold

@@ -6,7 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.errors import (
+    DeadlineExpired,
+    InvalidRequest,
+    OutcomeUnknown,
+    PreconditionFailed,
+    RaftCacheError,
+    Unavailable,
+)
 from raftcache.ids import ClusterId, NodeId
 from raftcache.kv.operations import Put, WriteResult
 from raftcache.kv.slots import slot_of
@@ -352,6 +359,19 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
         assert newcomer.node == administer(nodes, member.administration.node_join(newcomer.address))
     nodes.tick(5)
     assert member.engine.directory == newcomer.engine.directory
+
+
+def test_join_at_a_silent_port_asks_for_a_peer_address() -> None:
+    """The admin port, one further, accepts the connection and sends no greeting."""
+    nodes, member, newcomer = member_and_stranger()
+
+    def expire(call: Call) -> bool:
+        call.answer(DeadlineExpired("the request never left"))
+        return True
+
+    nodes.hold_calls = lambda call: call.kind == KIND_IDENTIFY and expire(call)
+    with pytest.raises(Unavailable, match="check that it is a peer address"):
+        administer(nodes, member.administration.node_join(newcomer.address))
 
 
 def test_join_of_a_node_of_another_cluster_is_refused() -> None:

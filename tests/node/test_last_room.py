@@ -25,6 +25,8 @@ def cluster() -> tuple[Nodes, Node, Node, Node]:
         if full.engine.log.full:
             return nodes, leader, other, full
         assert isinstance(nodes.put(leader, b"k%d" % number, b"v" * 4000).result, WriteResult)
+        if full.engine.wal.wants_spare:
+            nodes.tick()
     raise AssertionError("the log takes everything")
 
 

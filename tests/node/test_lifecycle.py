@@ -205,11 +205,11 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
     victim.crash()
     opened, refused = StateStore.open, []
 
-    def maybe(self: StateStore) -> object:
+    def maybe(self: StateStore, *, keep_marker: bool) -> object:
         if self.directory.endswith(f"/{replica_id}") and len(refused) < 3:
             refused.append(1)
             raise StateLost("the disk refuses")
-        return opened(self)
+        return opened(self, keep_marker=keep_marker)
 
     monkeypatch.setattr(StateStore, "open", maybe)
     victim.start()
@@ -257,11 +257,11 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
     nodes.tick(2)
     opened, attempts, room = StateStore.open, [], []
 
-    def maybe(self: StateStore) -> object:
+    def maybe(self: StateStore, *, keep_marker: bool) -> object:
         if not room:
             attempts.append(1)
             raise StateLost("no room")
-        return opened(self)
+        return opened(self, keep_marker=keep_marker)
 
     monkeypatch.setattr(StateStore, "open", maybe)
     victim.engine.lifecycle.rebuild(victim.replica(), "a full map")

@@ -717,7 +717,7 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
     away = others(nodes, preferred(nodes))[0]
     nodes.make_leader(away)
     attempts: list[object] = []
-    monkeypatch.setattr(away.engine.leaderships, "transfer", lambda replica, to: attempts.append(to))
+    monkeypatch.setattr(away.engine.leaderships, "transfer", lambda replica, to, reason: attempts.append(to))
     nodes.tick(3 * TENURE_NS // nodes.settings.tick_ns)
     assert 2 <= len(attempts) <= 3
 

@@ -62,6 +62,8 @@ def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> Su
         network=cast(Network, questions),
         scheduler=scheduler or Scheduler(),
         open_state=nothing,  # type: ignore[arg-type]
+        cpu_ns=lambda: 0,
+        memory_free=nothing,  # type: ignore[arg-type]
         disk_free=nothing,  # type: ignore[arg-type]
         fatal=nothing,  # type: ignore[arg-type]
         observer=Recorder(),
@@ -75,7 +77,9 @@ def directory() -> Directory:
 
 def replica(number: int, commit: int = 0) -> Replica:
     """What these parts see of one."""
-    return cast(Replica, SimpleNamespace(replica_id=ReplicaId(number), raft=SimpleNamespace(commit=commit)))
+    return cast(
+        Replica, SimpleNamespace(replica_id=ReplicaId(number), raft=SimpleNamespace(commit=commit), wake=lambda: None)
+    )
 
 
 def test_turn_is_asked_for_once_until_it_runs() -> None:

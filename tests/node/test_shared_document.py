@@ -37,6 +37,12 @@ class CountCopy:
     def decode(self, data: bytes, epoch: int) -> Count:
         return Count(epoch, int(data))
 
+    def patch_between(self, old: Count, new: Count) -> bytes:
+        return b"%+d" % (new.number - old.number)
+
+    def patched(self, old: Count, patch: bytes, epoch: int) -> Count:
+        return Count(epoch, old.number + int(patch))
+
 
 def share(node: Node) -> tuple[SharedDocument[Count], CountCopy]:
     """As `Engine` does it for the directory."""

@@ -125,7 +125,7 @@ def test_nodes_of_the_release_before_are_understood() -> None:
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     """Then a mean that forgets soon, and a worst that is remembered for half a minute."""
     clock = ManualClock()
-    delay = LogDelay(clock, hang_ns=500 * MS)
+    delay = LogDelay(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
     delay.began(clock.monotonic_ns())
     clock.advance_ns(400 * MS)
     assert (400 * MS, 0, False) == (delay.out_ns(), delay.now_ns(), delay.slow())

@@ -1,0 +1,61 @@
+"""What `raftcache status` can find, and what an operator does about each. Codes are added, never renamed."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.ids import NodeId
+
+PROBLEMS: Final = {
+    "node_down": "start it, or check the network; if it is gone for good: docs/operating/node-lost.md",
+    "node_refused": "stop it, and see docs/operating/data-directories.md",
+    "quorum_lost": "start the nodes that are down; if their disks are gone: docs/operating/quorum-lost.md",
+    "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
+    "disk_full": "make room before you restart the node: docs/operating/disk-full.md",
+    "memory_full": "`raftcache namespace list` shows what takes the room: docs/operating/troubleshooting.md",
+    "shard_full": "delete keys, or give its nodes more room: docs/operating/disk-full.md",
+    "disk_slow": "find what else uses the disk, or replace it: docs/operating/slow-disk.md",
+    "log_damaged": "the node repairs it; check its disk: docs/operating/corruption.md",
+    "replica_in_limbo": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
+    "replica_stopped": "unless it is being rebuilt, remove the cause and restart its node; `raftcache events` has the story",
+    "replica_behind": "wait; if it lasts, `raftcache events --level warning` shows why snapshots fail",
+    "replicas_differ": "check the memory and disks of their nodes: docs/operating/corruption.md",
+    "members_differ": "wait; if it lasts: docs/operating/stuck-change.md",
+    "uneven_timeouts": "`raftcache doctor` lists the settings that differ",
+    "certificate_expired": "renew it before any node restarts: docs/operating/certificates.md",
+    "restoring": "wait for it to end: docs/operating/restore.md",
+    "node_problem": "`raftcache events` and the node's log say more",
+}
+"""These make the cluster unhealthy."""
+
+NOTICES: Final = {
+    "disk_outpaced": "nothing, if that disk is meant to be slower: docs/operating/slow-disk.md",
+    "certificate_expires": "renew it: docs/operating/certificates.md",
+    "not_healing": "see docs/operating/node-lost.md",
+    "damage_found": "`raftcache events --level warning` names the files: docs/operating/corruption.md",
+    "old_data": "keep it until the cluster is healthy",
+    "op_stalled": "`raftcache ops show` says what it waits for: docs/operating/stuck-change.md",
+    "node_drained": "`raftcache node undrain` lets it lead again",
+    "upgrade_unfinished": "finish it once you will not go back: docs/operating/upgrade.md",
+    "node_notice": "",
+}
+
+
+@dataclass(slots=True)
+class Finding:
+    """One thing that is wrong, or will be."""
+
+    code: str
+    text: str
+    node: NodeId = NodeId(0)
+    shard: int = -1
+    since_ms: int = 0
+    """When a node that still runs first saw it, by that node's wall clock; 0 = unknown."""
+
+    @property
+    def severity(self) -> str:
+        return "problem" if self.code in PROBLEMS else "notice"
+
+    @property
+    def advice(self) -> str:
+        """Empty where the text says it all."""
+        return PROBLEMS.get(self.code) or NOTICES[self.code]

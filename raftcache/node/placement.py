@@ -1,0 +1,82 @@
+"""Which node gets a replica. `init`, decommissioning and the planner all ask here, so none of them undoes another's choice.
+
+Rules of this file:
+- pure, and independent of the order of its inputs;
+- two replicas of a shard never share a host. A node without that label is a host of its own;
+- replicas share as few zones as possible, then as few racks. Nodes without such a label share one zone, or one rack of their zone;
+- among equally good nodes, the one with the fewest replicas gets the next.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from raftcache.ids import NodeId
+
+
+class Site(NamedTuple):
+    """A node's failure domains, by its labels."""
+
+    zone: str = ""
+    rack: str = ""
+    host: str = ""
+
+
+class Crowding(NamedTuple):
+    """With how many other replicas of its shard a replica shares each failure domain. Less is better."""
+
+    host: int
+    zone: int
+    rack: int
+
+
+def crowding(site: Site, others: Iterable[Site]) -> Crowding:
+    """Of a replica at `site`, whose shard has its other replicas at `others`."""
+    host = zone = rack = 0
+    for other in others:
+        if site.host and other.host == site.host:
+            host += 1
+        if other.zone == site.zone:
+            zone += 1
+            if other.rack == site.rack:
+                rack += 1
+    return Crowding(host, zone, rack)
+
+
+def choose_node(
+    sites: Mapping[NodeId, Site], candidates: Mapping[NodeId, int], *, beside: Sequence[NodeId]
+) -> NodeId | None:
+    """The best node for a replica whose shard keeps its replicas on the nodes `beside`; None if every candidate shares a host with one.
+
+    `sites`: of all nodes. `candidates`: the nodes that may get it, each with its number of replicas.
+    """
+    others = [sites[node] for node in beside]
+    best: tuple[Crowding, NodeId] | None = None
+    for _, node in sorted([(replicas, node) for node, replicas in candidates.items() if node not in beside]):
+        crowded = crowding(sites[node], others)
+        if not any(crowded):
+            return node
+        if not crowded.host and (best is None or crowded < best[0]):
+            best = crowded, node
+    return best[1] if best is not None else None
+
+
+def spread(sites: Mapping[NodeId, Site], *, groups: int, voters: int) -> list[list[NodeId]]:
+    """The nodes of each of `groups` new groups, the preferred leader first. With fewer hosts than `voters`, one on each host."""
+    nodes = sorted(sites)
+    # Leaders take turns. Their replicas count from the start, so that the last groups do not upset the balance.
+    placed = [[nodes[number % len(nodes)]] for number in range(groups)]
+    replicas = dict.fromkeys(nodes, 0)
+    for members in placed:
+        replicas[members[0]] += 1
+    for number, members in enumerate(placed):
+        while len(members) < voters:
+            # Of equally filled nodes the next one after the leader is taken.
+            turns = {
+                node: replicas[node] * len(nodes) + (place - number) % len(nodes) for place, node in enumerate(nodes)
+            }
+            node = choose_node(sites, turns, beside=members)
+            if node is None:
+                break
+            members.append(node)
+            replicas[node] += 1
+    return placed

@@ -1,0 +1,104 @@
+"""Between the directory and the planner: the picture that it gets, and what its decisions change.
+
+Rules of this file:
+- pure. The planner files and cancels the same ops as operators, and cancels only its own;
+- what operators did is read from the history of ops, so the catalog's next leader respects it too;
+- a decision is dropped if the directory has changed under it. The next round decides anew.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.directory import Directory, NodeState
+from raftcache.node.op_filing import BY_AN_OPERATOR, busy_shards, find_op, with_cancel, with_op
+from raftcache.node.ops import OPERATOR, OpState, Origin, Replace, Replicas
+from raftcache.node.picture import Cancel, Health, Lead, Move, NodeView, Picture, ShardView
+from raftcache.node.survey import Survey, Watched
+
+BY_PLANNER: Final = "planner"
+
+
+def draw_picture(directory: Directory, survey: Survey, *, now_ms: int, operated: bool) -> Picture:
+    """`now_ms`: by the wall clock."""
+    return Picture(directory.settings, _nodes(directory, survey), _shards(directory, survey, now_ms), operated)
+
+
+def _nodes(directory: Directory, survey: Survey) -> dict[NodeId, NodeView]:
+    views = {}
+    for node, listed in directory.nodes.items():
+        watched = survey.nodes.get(node) or Watched()
+        report = watched.report
+        views[node] = NodeView(
+            listed.name,
+            listed.site,
+            watched.health(directory.settings),
+            room_bytes=-1 if report is None else report.room_bytes,
+            accepts=listed.state is NodeState.ACTIVE and (report is None or report.welcome),
+            leaving=listed.state is NodeState.LEAVING,
+        )
+    for op in directory.open_ops():
+        goal = op.goal
+        if isinstance(goal, Replace) and goal.node in views and goal.successor in views:
+            if views[goal.successor].health is Health.DEAD or not views[goal.successor].accepts:
+                views[goal.node] = replace(views[goal.node], leaving=False)
+    return views
+
+
+def _shards(directory: Directory, survey: Survey, now_ms: int) -> list[ShardView]:
+    settings, busy = directory.settings, busy_shards(directory)
+    pinned: set[ShardId] = set()
+    moving: dict[ShardId, Move] = {}
+    for op in directory.ops.values():
+        goal, age_ms = op.goal, abs(now_ms - op.ended_ms)
+        if not isinstance(goal, Replicas):
+            continue
+        vetoed = op.origin.by == BY_PLANNER and op.note == BY_AN_OPERATOR
+        if (vetoed or op.origin.by == OPERATOR.by) and age_ms < settings.balance_pin_ms:
+            pinned.add(goal.shard)
+        if vetoed and age_ms < settings.heal_after_ms:
+            # Even healing waits: the operator wants to move the replica elsewhere.
+            busy.add(goal.shard)
+        if op.origin.by == BY_PLANNER and op.state in (OpState.QUEUED, OpState.RUNNING):
+            if goal.target is not None and goal.target in directory.nodes:
+                moving[goal.shard] = Move(goal.shard, goal.node, goal.target, op.origin.reason)
+    views = []
+    for number, shard in sorted(directory.shards.items()):
+        voters = tuple([placed.node for placed in shard.replicas if placed.membership == "voter"])
+        measured, move = survey.shards.get(number), moving.get(number)
+        heard = measured.led.heard if measured is not None and measured.round == survey.round else []
+        view = ShardView(
+            number,
+            voters,
+            heard=tuple([node for node in voters if node in heard]),
+            state_bytes=0 if measured is None else measured.led.state_bytes,
+            load=0 if measured is None else round(measured.load),
+            busy=number in busy or len(voters) < len(shard.replicas),
+            moving=move if move is not None and move.source in voters else None,
+            pinned=number in pinned,
+        )
+        views.append(view)
+    return views
+
+
+def with_steps(directory: Directory, steps: list[Move | Lead | Cancel], *, seen: Directory, now_ms: int) -> Directory:
+    """Takes the steps that were decided by the directory `seen`."""
+    if (directory.next_change, directory.settings, directory.nodes) != (seen.next_change, seen.settings, seen.nodes):
+        return directory
+    for step in steps:
+        shard, goal = directory.shards[step.shard], Replicas(step.shard, "move", step.source, step.target)
+        if shard != seen.shards[step.shard]:
+            continue
+        if isinstance(step, Lead):
+            first = [placed for placed in shard.replicas if placed.node == step.target]
+            others = [placed for placed in shard.replicas if placed.node != step.target]
+            directory = directory.with_shard(replace(shard, replicas=(*first, *others)))
+        elif isinstance(step, Move):
+            # The queue may be full.
+            with suppress(PreconditionFailed):
+                directory = with_op(directory, goal, Origin(BY_PLANNER, step.reason), now_ms)
+        elif (op := find_op(directory, goal)) is not None:
+            directory = with_cancel(directory, op.id, now_ms, step.reason)
+    return directory

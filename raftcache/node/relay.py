@@ -1,0 +1,103 @@
+"""Messages from a front to the same front on another node. The node does not look into them.
+
+A message has a topic, which selects its handler, and gets one answer: bytes, or an error. A definite error means that the message had
+no effect. Nothing is retried here. Callers check `require_level` first: older releases know no such message.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.feature_level import COMMITS
+from raftcache.ids import NodeId, ShardId
+from raftcache.kv.result_codec import decode_outcome, encode_outcome
+from raftcache.node.answers import Respond
+from raftcache.node.engine import Engine
+from raftcache.node.kinds import KIND_RELAY
+from raftcache.node.surroundings import Surroundings
+
+Done = Callable[[bytes | RaftCacheError], None]
+
+_ANSWER: Final = b"+"
+_ERROR: Final = b"-"
+
+
+class Relay:
+    """See the module. One per node."""
+
+    def __init__(self, node: NodeId, surroundings: Surroundings, running: Callable[[], Engine]) -> None:
+        self.handlers: dict[bytes, Callable[[bytes, Done], None]] = {}
+        """By topic, a word. Fronts add theirs."""
+        self._node = node
+        self._network = surroundings.network
+        self.running = running
+        """Raises `Unavailable` outside a cluster."""
+
+    def require_level(self) -> None:
+        """Raises: `UnsupportedVersion` before the cluster is upgraded; `Unavailable` outside a cluster."""
+        level = self.running().feature_level
+        if level < COMMITS:
+            raise UnsupportedVersion(
+                f"this port needs feature level {COMMITS}, and the cluster has {level}: "
+                "when all nodes run the new release, `raftcache upgrade` raises it"
+            )
+
+    def leads(self, shard: ShardId) -> bool:
+        """Whether this node does. Raises: `Unavailable` outside a cluster."""
+        replica = self.running().local(shard)
+        return replica is not None and replica.leads
+
+    def reaches(self, node: NodeId) -> bool:
+        """Whether the connection to another node is up."""
+        return self._network.connected(node)
+
+    def ask(self, node: NodeId, topic: bytes, message: bytes, done: Done, deadline_ns: int) -> None:
+        """Sends a message to a node. If that is this one, `done` may be called at once."""
+        if node == self._node:
+            self._handle(topic, message, done)
+        else:
+            payload = topic + b" " + message
+            self._network.request(node, KIND_RELAY, payload, lambda answer: done(_unwrap(answer)), deadline_ns)
+
+    def ask_leader(self, shard: ShardId, topic: bytes, message: bytes, done: Done, deadline_ns: int) -> None:
+        """Sends a message to the node that is believed to lead the shard. Raises: `Unavailable` outside a cluster."""
+        engine = self.running()
+
+        def answered(outcome: bytes | RaftCacheError) -> None:
+            if isinstance(outcome, (NotLeader, Unavailable, OutcomeUnknown)):
+                engine.places.learned_leader(shard, None, engine.router.retry)
+            done(outcome)
+
+        leader = self._node if self.leads(shard) else engine.places.leader_node(shard)
+        if leader is None:
+            answered(Unavailable(f"shard {shard} has no reachable leader"))
+        else:
+            self.ask(leader, topic, message, answered, deadline_ns)
+
+    def on_request(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+        """Answers `KIND_RELAY`."""
+        topic, _, message = payload.partition(b" ")
+        self._handle(topic, message, lambda outcome: respond(_wrap(outcome)))
+
+    def _handle(self, topic: bytes, message: bytes, done: Done) -> None:
+        handler = self.handlers.get(topic)
+        if handler is None:
+            done(Unavailable(f"node {self._node} does not serve {topic!r} yet"))
+        else:
+            handler(message, done)
+
+
+def _wrap(outcome: bytes | RaftCacheError) -> bytes:
+    return _ANSWER + outcome if isinstance(outcome, bytes) else _ERROR + encode_outcome(outcome)
+
+
+def _unwrap(answer: bytes | RaftCacheError) -> bytes | RaftCacheError:
+    if isinstance(answer, RaftCacheError):
+        return answer
+    if answer.startswith(_ANSWER):
+        return answer[1:]
+    try:
+        error = decode_outcome(answer[1:]) if answer.startswith(_ERROR) else None
+    except (ValueError, UnsupportedVersion):
+        error = None
+    return error if isinstance(error, RaftCacheError) else OutcomeUnknown("the other node's answer could not be read")

@@ -1,0 +1,122 @@
+"""What one leader of the catalog has learned from the nodes' reports: who can be relied on, and how busy each shard is.
+
+    UNPROVEN ──well for its probation──► STEADY ──no answer──► SILENT ──`heal.after`──► DEAD
+        ▲                                   └──loses time──► LAGGING
+        └──────────────────── well again, from any state; the probation doubles
+
+Rules of this file:
+- pure: time passes by rounds of questions. A node is silent only for as long as it was asked in vain, so a leader that is new or was
+  paused declares nobody dead;
+- a node that keeps failing waits longer each time before it gets work again.
+"""
+
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Final
+
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.cluster_settings import ClusterSettings
+from raftcache.node.load_reports import Led, LoadReport
+from raftcache.node.picture import Health
+
+ROUNDS_TO_FAIL: Final = 3
+"""So many bad rounds in a row are a failure. One may be a lost message, or a checkpoint."""
+DOUBLINGS_MAX: Final = 5
+"""The longest probation is 32 times `balance.after`. A node that is well for twice as long is forgiven."""
+LAGGING_PERCENT: Final = 25
+"""Of its time that an event loop loses beyond the median node's. Nodes that lag alike keep their leaderships."""
+CALM_PERCENT: Final = 10
+"""A loop that loses more gets no more work."""
+
+
+@dataclass(slots=True)
+class Watched:
+    """One node."""
+
+    report: LoadReport | None = None
+    """The latest."""
+    silent_ms: int = 0
+    well_ms: int = 0
+    """Since its last failure."""
+    silent_rounds: int = 0
+    lagging_rounds: int = 0
+    bad_rounds: int = 0
+    failures: int = 0
+
+    def health(self, settings: ClusterSettings) -> Health:
+        if self.silent_rounds >= ROUNDS_TO_FAIL:
+            return Health.DEAD if self.silent_ms >= settings.heal_after_ms else Health.SILENT
+        if self.lagging_rounds >= ROUNDS_TO_FAIL:
+            return Health.LAGGING
+        proven = self.well_ms >= settings.balance_after_ms << self.failures
+        return Health.STEADY if proven and not self.bad_rounds else Health.UNPROVEN
+
+    def lost_percent(self, report: LoadReport) -> int:
+        """Of its time since the last report."""
+        last = self.report or report
+        return 100 * max(0, report.lost_ms - last.lost_ms) // max(1, abs(report.at_ms - last.at_ms))
+
+    def take(self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int) -> None:
+        """The outcome of a round; None if the node did not answer. `usual_percent`: the time that the median node lost."""
+        well = False
+        if report is None:
+            # It may have run until just before the first question that it missed.
+            self.silent_ms += passed_ms if self.silent_rounds else 0
+            self.silent_rounds += 1
+        else:
+            lost_percent = self.lost_percent(report) - usual_percent
+            self.lagging_rounds = self.lagging_rounds + 1 if lost_percent >= LAGGING_PERCENT else 0
+            self.report, self.silent_ms, self.silent_rounds = report, 0, 0
+            well = lost_percent < CALM_PERCENT and not report.slow_disk
+        self.bad_rounds = 0 if well else self.bad_rounds + 1
+        if well:
+            self.well_ms += passed_ms
+            if self.well_ms >= 2 * settings.balance_after_ms << DOUBLINGS_MAX:
+                self.failures = 0
+        elif self.bad_rounds == ROUNDS_TO_FAIL:
+            self.well_ms, self.failures = 0, min(self.failures + 1, DOUBLINGS_MAX)
+
+
+@dataclass(slots=True)
+class Measured:
+    """One shard."""
+
+    led: Led
+    """The latest report of its newest leader."""
+    at_ms: int
+    """By that leader's clock."""
+    round: int
+    load: float = 0.0
+    """Requests per second: a running mean over `balance.after`."""
+
+
+class Survey:
+    """See the module."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[NodeId, Watched] = {}
+        self.shards: dict[ShardId, Measured] = {}
+        self.round = 0
+
+    def take(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
+        """The outcome of a round, for all nodes of the cluster. `passed_ms`: since the last one."""
+        self.round += 1
+        self.nodes = {node: self.nodes.get(node) or Watched() for node in reports}
+        lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
+        usual_percent = median_low(lost or [0])
+        for node, report in reports.items():
+            self.nodes[node].take(report, passed_ms, settings, usual_percent=usual_percent)
+            if report is not None:
+                for led in report.led:
+                    self._measure(led, report.at_ms, settings.balance_after_ms)
+
+    def _measure(self, led: Led, at_ms: int, mean_ms: int) -> None:
+        known = self.shards.get(led.shard)
+        if known is None:
+            self.shards[led.shard] = Measured(led, at_ms, self.round)
+        elif led.term >= known.led.term:
+            if led.term == known.led.term and at_ms > known.at_ms:
+                passed_ms = at_ms - known.at_ms
+                load = 1_000 * (led.requests - known.led.requests) / passed_ms
+                known.load += (load - known.load) * passed_ms / (passed_ms + mean_ms)
+            known.led, known.at_ms, known.round = led, at_ms, self.round
