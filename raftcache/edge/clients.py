@@ -70,6 +70,12 @@ class ServedConnection(Protocol):
         ...
 
 
+class OnEnded(Protocol):
+    """See `Clients`. `count`: so many calls that were alike."""
+
+    def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class ClientLimits:
     """Of all ports together."""
@@ -95,7 +101,7 @@ class Clients:
         limits: ClientLimits,
         clock: Clock,
         *,
-        on_ended: Callable[[str, str, int], None],
+        on_ended: OnEnded,
         on_refused: OnRefused,
         on_bug: Callable[[Exception], None],
     ) -> None:
@@ -182,9 +188,11 @@ class ClientPort:
         self._gone = asyncio.Event()
         """Set while there are no connections and the port is stopping."""
 
-    async def start(self, host: str, port: int, tls: ClientPortTls | None) -> tuple[str, int]:
+    async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
         """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`; `ConfigError` for certificates."""
         loop = asyncio.get_running_loop()
+        self.stopping = False
+        self._gone.clear()
         context = None if tls is None else tls.context(*self._protocols)
         # As compiled code holds it to its type: `sockets` is a tuple in asyncio, and a list in uvloop.
         server: Any = await loop.create_server(
@@ -192,8 +200,8 @@ class ClientPort:
             host,
             port,
             backlog=BACKLOG,
-            # A second process on the same port would silently take half of the connections.
-            reuse_port=False,
+            # Unless it is meant, a second process on the same port would silently take half of the connections.
+            reuse_port=shared,
             start_serving=context is None,
         )
         bound: int = server.sockets[0].getsockname()[1]

@@ -106,9 +106,10 @@ class GrpcioFront:
         self._tls: ClientPortTls | None = None
         self._server: grpc.aio.Server | None = None
 
-    async def start(self, host: str, port: int, tls: ClientPortTls | None) -> tuple[str, int]:
+    async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
         """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`."""
-        server = grpc.aio.server(options=_options(self._clients.limits, self._message_bytes_max))
+        server = grpc.aio.server(options=_options(self._clients.limits, self._message_bytes_max, shared))
+        self._stopping = False
         server.add_generic_rpc_handlers((_Methods(self._method_handlers()),))
         address = format_address((host, port))
         self._tls = tls
@@ -345,10 +346,10 @@ def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
     return NO_DEADLINE if remaining_s is None else now_ns + int(remaining_s * NS_PER_SECOND)
 
 
-def _options(limits: ClientLimits, message_bytes_max: int) -> list[tuple[str, int]]:
+def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
     return [
-        # A second process on the same port would silently take half of the connections.
-        ("grpc.so_reuseport", 0),
+        # Unless it is meant, a second process on the same port would silently take half of the connections.
+        ("grpc.so_reuseport", int(shared)),
         ("grpc.max_receive_message_length", message_bytes_max),
         # Replies are bounded by the limits of their requests; a second bound could only cut off what was agreed.
         ("grpc.max_send_message_length", -1),

@@ -65,6 +65,7 @@ LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last answers on a connection that ends."""
 _KEEPALIVE: Final = b"alive?  "
 _FAREWELL: Final = b"farewell"
+_NOT_REDIS: Final = b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis\r\n"
 
 
 class Http2Connection(asyncio.Protocol):
@@ -86,6 +87,8 @@ class Http2Connection(asyncio.Protocol):
         for a server that restarts, and come again without a pause."""
         self._transport: asyncio.Transport | None = None
         self._identities: list[str] | None = None
+        self._heard = False
+        """Our SETTINGS wait for the client's first bytes: a Redis client could not read what follows them."""
         self._looked_ns = 0
         self._promised = 0
         self._wanting: deque[Http2Call] = deque()
@@ -115,7 +118,6 @@ class Http2Connection(asyncio.Protocol):
             transport.abort()  # type: ignore[attr-defined]
             return
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
-        self.flush()
 
     def data_received(self, data: bytes) -> None:
         if self._ended_ns:
@@ -123,6 +125,12 @@ class Http2Connection(asyncio.Protocol):
         self.now_ns = self.front.clock.monotonic_ns()
         if self._half_closed_ns:
             return
+        if not self._heard and self._transport is not None and data.startswith((b"*", b"PING")):
+            self._transport.write(_NOT_REDIS)
+            self._ended_ns = self.now_ns
+            self._close(self._transport)
+            return
+        self._heard = True
         self._ping_sent_ns = 0
         self._on_events(self.http2.receive(data, self.now_ns))
         self.flush()
@@ -150,7 +158,7 @@ class Http2Connection(asyncio.Protocol):
             certificate: dict[str, Any] | None = None
             if self._transport is not None:
                 certificate = self._transport.get_extra_info("peercert")
-            self._identities = _names(certificate or {})
+            self._identities = certificate_names(certificate or {})
         return self._identities
 
     def flush(self) -> None:
@@ -380,7 +388,7 @@ class Http2Connection(asyncio.Protocol):
         return [stream.call for stream in self.http2.streams.values() if stream.call is not None]
 
 
-def _names(certificate: dict[str, Any]) -> list[str]:
+def certificate_names(certificate: dict[str, Any]) -> list[str]:
     """Subject alternative names, or else the common name."""
     names = [
         value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address", "URI", "email")

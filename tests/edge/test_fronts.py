@@ -238,9 +238,9 @@ async def test_clients_leave_files_for_the_node() -> None:
     await bench.stop()
     assert "LimitNOFILE" in (caught.value.details() or "")
     assert "LimitNOFILE" in bench.refused[0][2]
-    assert ("grpc.max_allowed_incoming_connections", limits.descriptors_max) in grpcio_front._options(limits, 1), (
-        "grpcio only counts"
-    )
+    assert ("grpc.max_allowed_incoming_connections", limits.descriptors_max) in grpcio_front._options(
+        limits, 1, shared=False
+    ), "grpcio only counts"
 
 
 async def test_no_two_fronts_share_a_port(bench: Bench) -> None:

@@ -11,6 +11,7 @@ from hpack import HPACKError
 from raftcache.edge import http2_calls
 from raftcache.edge.clients import Clients
 from raftcache.edge.http2_connection import Http2Connection
+from raftcache.gateway.redis import parser
 from raftcache.wire import grpc_wire, hpack, http2_sending, huffman
 from raftcache.wire import http2_frames as frames
 from raftcache.wire.http2_client import ClientConnection
@@ -164,6 +165,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     "promised room that is never given back": ("front", Http2Connection, "release", _keeps_what_it_promised),
     "a front that does not evict": ("front", Clients, "_evict", _nothing),
     "requests that are over stay counted": ("front", http2_calls.Http2Call, "release", _nothing),
+    "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
 }
 """What is broken, which target must notice, and how it is done."""
 

@@ -277,6 +277,7 @@ async def test_unknown_frames_flood() -> None:
         assert ENHANCE_YOUR_CALM == await flooded(found, flood, count=100_000)
 
 
+@pytest.mark.long
 async def test_data_dribble_cve_2019_9511() -> None:
     """A window that is opened byte by byte: the answer leaves byte by byte, until the client is told to stop."""
     async with scene() as found:

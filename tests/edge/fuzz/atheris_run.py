@@ -4,7 +4,7 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["raftcache.edge", "raftcache.wire"]):
+with atheris.instrument_imports(include=["raftcache.edge", "raftcache.wire", "raftcache.gateway.redis.parser"]):
     from tests.edge.fuzz.targets import TARGETS
 
 

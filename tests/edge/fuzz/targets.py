@@ -11,6 +11,7 @@ from tests.edge.fuzz.on_front import run_front
 from tests.edge.fuzz.on_grpc import run_grpc
 from tests.edge.fuzz.on_hpack import run_hpack, run_huffman
 from tests.edge.fuzz.on_peer import run_peer
+from tests.edge.fuzz.on_resp import RESP_SEEDS, run_resp
 
 Mutate = Callable[[bytes, int, int, Callable[[bytes, int], bytes]], bytes]
 
@@ -50,4 +51,5 @@ TARGETS: Final = {
     "grpc": Target(run_grpc, 1_024),
     "peer": Target(run_peer, 402),
     "front": Target(run_front, 600),
+    "resp": Target(run_resp, 200, RESP_SEEDS),
 }

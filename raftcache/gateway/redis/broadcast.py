@@ -1,0 +1,52 @@
+"""One message to the fronts of all nodes, this one included, and their answers.
+
+Rules of this file:
+- nothing is retried: a node gets a message at most once, and the messages of one sender in their order;
+- a node that has let a message time out still gets the next ones, but nobody waits for it until it answers again.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.gateway import Gateway
+from raftcache.ids import NodeId
+from raftcache.node.relay import Relay
+
+
+class Broadcast:
+    """See the module. One per node and topic."""
+
+    def __init__(
+        self, gateway: Gateway, relay: Relay, topic: bytes, answer: Callable[[bytes], bytes], patience_ms: int = 2_000
+    ) -> None:
+        """`answer` is what this node does with a message. The default patience is well below clients' timeouts of 5 s."""
+        self._gateway = gateway
+        self._relay = relay
+        self._topic = topic
+        self._patience_ns = patience_ms * NS_PER_MS
+        self._silent: set[NodeId] = set()
+        relay.handlers[topic] = lambda message, done: done(answer(message))
+
+    def ask(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
+        """`done` gets the answers that came, now or later. Raises: see `Relay.require_level`."""
+        self._relay.require_level()
+        clock, table = self._gateway.clock, self._gateway.routes.table()
+        nodes = {each.node for each in table.nodes} | {table.this_node}
+        awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._patience_ns
+        answers: dict[NodeId, bytes] = {}
+
+        def answered(node: NodeId, outcome: bytes | RaftCacheError) -> None:
+            if isinstance(outcome, bytes):
+                self._silent.discard(node)
+                answers[node] = outcome
+            elif clock.monotonic_ns() >= deadline_ns:
+                self._silent.add(node)
+            if node in awaited:
+                awaited.remove(node)
+                if not awaited:
+                    done(dict(answers))
+
+        for target in sorted(nodes):
+            self._relay.ask(target, self._topic, message, partial(answered, target), deadline_ns)

@@ -1,0 +1,360 @@
+"""Takes the work of all connections to the shards, exactly once.
+
+Rules of this file:
+- the work of one turn of the event loop is one list for the node; successive plain puts of a shard are one `PutMany`;
+- each write has a number in the front's session. Once an attempt's outcome is unknown the write is *in doubt*: it keeps its number,
+  and only an answer from the log ends the doubt. If none comes by the deadline, the client is told UNCERTAIN;
+- a refused write that is not in doubt gives its number back, so that it does not block the session's window;
+- an attempt gets only a part of the time: a leader that is cut off says nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import (
+    BatchTooLarge,
+    DeadlineExpired,
+    InvalidRequest,
+    NamespaceNotFound,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftCacheError,
+    SessionExpired,
+    SessionWindow,
+    StorageFull,
+    Unavailable,
+)
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, encode_job, unpack
+from raftcache.gateway.redis.replies import OK, CommandError, encode
+from raftcache.gateway.redis.work import Session, Work
+from raftcache.gateway.translation import failure_of
+from raftcache.ids import ShardId
+from raftcache.kv.limits import check_value
+from raftcache.kv.operations import Failure, OpenSession, Put, PutMany, PutManyResult, SessionResult, SessionStamp
+from raftcache.kv.slots import SHARD_WIDE
+from raftcache.node.api import Consistency, Reply, Request
+from raftcache.node.results import ONE_BY_ONE
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.front import RedisFront
+
+ATTEMPT_NS: Final = 1_000 * NS_PER_MS
+"""About an election timeout. A later attempt gets half of the time that has passed, if that is more."""
+PAUSE_SECONDS: Final = 0.02
+"""Before another attempt."""
+
+
+class _Outlet:
+    """The way of writes into one shard."""
+
+    def __init__(self, shard: ShardId) -> None:
+        self.shard = shard
+        self.session: Session | None = None
+        self.opening = False
+        self.waiting: deque[Work] = deque()
+        """For a sequence number."""
+
+
+class _Puts:
+    """Plain puts with successive numbers, and the same TTL and namespace."""
+
+    def __init__(self, first: Put) -> None:
+        self.works: list[Work] = []
+        self.operation = PutMany([], [], first.ttl_ms, first.namespace)
+        self.size = 0
+
+
+class Courier:
+    """See the module. One per node."""
+
+    def __init__(self, front: RedisFront, gateway: Gateway, deadline_ms: int) -> None:
+        self._front = front
+        self._gateway = gateway
+        self._patience_ns = deadline_ms * NS_PER_MS
+        self._now_ns = 0
+        """Of this turn."""
+        self._due: list[Work] = []
+        self._paused: list[Work] = []
+        self._outlets: dict[ShardId, _Outlet] = {}
+        self._backed_up: dict[_Outlet, None] = {}
+        """Those at which writes wait."""
+        self._requests: list[Request] = []
+
+    def send(self, work: Work) -> None:
+        """The work succeeds or fails in a later turn, by the deadline."""
+        self._due.append(work)
+        self._front.schedule()
+
+    # --- Out ----------------------------------------------------------------------------------------------------------
+
+    def turn(self) -> None:
+        """Sends all that can be sent."""
+        self._now_ns = self._gateway.clock.monotonic_ns()
+        if self._due:
+            due, self._due = self._due, []
+            self._route(due)
+        for outlet in list(self._backed_up):
+            if outlet.session is not None:
+                self._number(outlet.waiting, outlet.session)
+            elif outlet.waiting and not outlet.opening:
+                outlet.opening = True
+                deadline_ns = self._attempt_ends_ns(outlet.waiting[0])
+                self._requests.append(Request(outlet, OpenSession(), SHARD_WIDE, deadline_ns, outlet.shard))
+            if not outlet.waiting:
+                del self._backed_up[outlet]
+        if self._requests:
+            requests, self._requests = self._requests, []
+            self._gateway.node.submit(requests, self)
+
+    def _route(self, works: list[Work]) -> None:
+        owners = self._gateway.routes.slot_owners()
+        name, namespace = "", 0
+        for work in works:
+            work.begun_ns = work.begun_ns or self._now_ns
+            if work.session is not None:
+                self._attempt(work, work.session.shard)
+                continue
+            if work.late:
+                self._fail(work, DeadlineExpired("the deadline passed while it waited for other slots"))
+                continue
+            shard, work.operation = owners[work.slot], None
+            try:
+                if work.client.namespace != name:
+                    self._front.relay.require_level()
+                    namespace = self._gateway.routes.namespace(work.client.namespace)
+                    name = work.client.namespace
+                work.namespace = namespace
+                if shard < 0:
+                    raise Unavailable(f"this node knows no shard that owns slot {work.slot}")
+                self._prepare(work)
+            except CommandError as error:
+                self._succeed(work, [encode(error, work.client.protocol)])
+            except RaftCacheError as refusal:
+                self._on_error(work, refusal)
+            else:
+                if work.writes:
+                    self._line_up(work, shard)
+                else:
+                    self._attempt(work, shard)
+
+    def _prepare(self, work: Work) -> None:
+        """Takes the shortcut if there is one. Raises: `CommandError`, `RaftCacheError`."""
+        operation = None if work.shortcut is None else work.shortcut.operation(work.commands[0])
+        if operation is not None:
+            operation.namespace = work.namespace  # type: ignore[misc] # a field of each subclass
+            if type(operation) is Put:
+                # The key has been checked, and `check` would hash it again.
+                check_value(operation.value, self._gateway.kv_limits)
+            elif work.writes:
+                operation.check(self._gateway.kv_limits)
+            work.operation = operation
+
+    def _line_up(self, work: Work, shard: ShardId) -> None:
+        outlet = self._outlets.get(shard)
+        if outlet is None:
+            outlet = self._outlets[shard] = _Outlet(shard)
+        outlet.waiting.append(work)
+        self._backed_up[outlet] = None
+
+    def _number(self, waiting: deque[Work], session: Session) -> None:
+        """Sends as many writes as the session's window has room for."""
+        limits = self._gateway.kv_limits
+        puts: _Puts | None = None
+        for _ in range(min(len(waiting), session.first_unacked + limits.session_window - session.next)):
+            work = waiting.popleft()
+            work.session, work.sequence = session, session.next
+            session.next += 1
+            put = work.operation
+            if not isinstance(put, Put) or not put.is_plain():
+                self._attempt_puts(puts, session.shard)
+                puts = None
+                self._attempt(work, session.shard)
+                continue
+            size = put.request_bytes()
+            if (
+                puts is None
+                or put.ttl_ms != puts.operation.ttl_ms
+                or put.namespace != puts.operation.namespace
+                or puts.size + size > limits.value_bytes_max
+            ):
+                self._attempt_puts(puts, session.shard)
+                puts = _Puts(put)
+            puts.works.append(work)
+            puts.operation.keys.append(put.key)
+            puts.operation.values.append(put.value)
+            puts.size += size
+        self._attempt_puts(puts, session.shard)
+
+    def _attempt_puts(self, puts: _Puts | None, shard: ShardId) -> None:
+        if puts is None:
+            return
+        first = puts.works[0]
+        if len(puts.works) == 1:
+            self._attempt(first, shard)
+            return
+        # `ordered` keeps the node from retrying: it would take `ONE_BY_ONE` for a refusal without effect.
+        deadline_ns = self._attempt_ends_ns(first)
+        self._requests.append(
+            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _stamp(first), ordered=True)
+        )
+
+    def _attempt(self, work: Work, shard: ShardId) -> None:
+        deadline_ns, stamp, client = self._attempt_ends_ns(work), _stamp(work), work.client
+        work.oldest = stamp is not None and stamp.sequence == stamp.first_unacked
+        if work.operation is not None:
+            consistency = Consistency.LINEARIZABLE if work.writes else client.consistency
+            self._requests.append(Request(work, work.operation, work.slot, deadline_ns, shard, stamp, consistency))
+            return
+        expected = work.expected or []
+        job = Job(
+            shard,
+            work.slot,
+            work.namespace,
+            client.protocol,
+            deadline_ns,
+            work.in_doubt,
+            stamp,
+            expected,
+            work.commands,
+        )
+        message, bytes_max = encode_job(job, self._now_ns), self._gateway.kv_limits.transaction_bytes_max
+        try:
+            if len(message) > bytes_max:
+                raise BatchTooLarge(
+                    f"the commands on one slot have {len(message)} bytes; limits.transaction_bytes_max allows {bytes_max}"
+                )
+            self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, work), deadline_ns)
+        except RaftCacheError as refusal:
+            self._on_error(work, refusal)
+
+    def _attempt_ends_ns(self, work: Work) -> int:
+        now_ns = self._now_ns
+        return min(work.begun_ns + self._patience_ns, now_ns + max(ATTEMPT_NS, (now_ns - work.begun_ns) // 2))
+
+    # --- Back ---------------------------------------------------------------------------------------------------------
+
+    def deliver(self, replies: list[Reply]) -> None:
+        """See `ReplySink`."""
+        for reply in replies:
+            token, result = reply.token, reply.result
+            if isinstance(token, _Puts):
+                self._on_puts(token.works, reply)
+            elif isinstance(token, _Outlet):
+                self._on_session(token, reply)
+            elif isinstance(result, (Failure, RaftCacheError)):
+                self._on_error(token, _error_of(reply))
+            else:
+                work: Work = token
+                assert work.shortcut is not None, "only shortcuts go to the node"
+                assert work.operation is not None, "only shortcuts go to the node"
+                self._succeed(work, [encode(work.shortcut.reply(work.operation, result), work.client.protocol)])
+        self._front.schedule()
+
+    def _on_puts(self, works: list[Work], reply: Reply) -> None:
+        if isinstance(reply.result, PutManyResult) and not reply.result.refused:
+            replies = [OK]
+            for work in works:
+                self._succeed(work, replies)
+            return
+        error = failure_of(reply)
+        if error is None or error.metadata == ONE_BY_ONE:
+            error = OutcomeUnknown("its result could not be had")
+        for work in works:
+            self._on_error(work, error)
+
+    def _on_session(self, outlet: _Outlet, reply: Reply) -> None:
+        outlet.opening = False
+        if isinstance(reply.result, SessionResult):
+            outlet.session = Session(outlet.shard, reply.result.session)
+            return
+        error = _error_of(reply)
+        if not error.definite:
+            error = Unavailable(f"shard {outlet.shard} did not answer")
+        while outlet.waiting:
+            self._on_error(outlet.waiting.popleft(), error)
+
+    def _on_job(self, work: Work, outcome: bytes | RaftCacheError) -> None:
+        if isinstance(outcome, bytes):
+            parts, count = unpack(outcome), len(work.commands)
+            if len(parts) > count:
+                self._front.channels.publish_unawaited(parts[count:])
+            self._succeed(work, parts[:count])
+        else:
+            self._on_error(work, outcome)
+        self._front.schedule()
+
+    def _on_error(self, work: Work, error: RaftCacheError) -> None:
+        session, native = work.session, work.operation is not None
+        if session is not None:
+            if isinstance(error, SessionExpired) and self._outlets[session.shard].session is session:
+                self._outlets[session.shard].session = None
+            if not error.definite:
+                work.in_doubt = True
+            elif native and isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)):
+                # The session keeps these: every attempt is refused alike.
+                work.in_doubt = False
+            elif isinstance(error, SessionWindow) and work.oldest:
+                # Later replies have filled the session. Only an acknowledgement beyond this number makes room, and bars it for good.
+                work.in_doubt = False
+            if not work.in_doubt:
+                _give_back(work)
+        if isinstance(error, NamespaceNotFound) and not work.in_doubt:
+            error = self._front.databases.refresh(work.client.namespace)
+        if native and isinstance(error, InvalidRequest):
+            work.shortcut = None
+            self.send(work)
+        elif not _may_pass(work, error):
+            self._fail(work, error)
+        elif self._gateway.clock.monotonic_ns() >= work.begun_ns + self._patience_ns:
+            work.client.lanes.give_up()
+            self._fail(work, DeadlineExpired(error.message))
+        else:
+            if not self._paused:
+                self._front.loop.call_later(PAUSE_SECONDS, self._resume)
+            self._paused.append(work)
+
+    def _resume(self) -> None:
+        self._due += self._paused
+        self._paused = []
+        self._front.schedule()
+
+    def _succeed(self, work: Work, replies: list[bytes]) -> None:
+        _give_back(work)
+        work.succeed(replies)
+        work.client.lanes.ended(work.slot)
+
+    def _fail(self, work: Work, error: RaftCacheError) -> None:
+        _give_back(work)
+        work.fail(OutcomeUnknown(error.message) if work.in_doubt else error)
+        work.client.lanes.ended(work.slot)
+
+
+def _may_pass(work: Work, error: RaftCacheError) -> bool:
+    """Whether another attempt is worth it."""
+    if isinstance(error, SessionExpired):
+        return not work.in_doubt
+    if isinstance(error, StorageFull) or (work.merged and error.metadata == CONTENDED):
+        return work.in_doubt
+    return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
+
+
+def _stamp(work: Work) -> SessionStamp | None:
+    session = work.session
+    return None if session is None else SessionStamp(session.id, work.sequence, session.first_unacked)
+
+
+def _give_back(work: Work) -> None:
+    if work.session is not None:
+        work.session.give_back(work.sequence)
+        work.session = None
+
+
+def _error_of(reply: Reply) -> RaftCacheError:
+    error = failure_of(reply)
+    assert error is not None, f"{type(reply.result).__name__} is no error"
+    return error

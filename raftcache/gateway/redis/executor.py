@@ -1,0 +1,311 @@
+"""Runs jobs at the leader of their slot.
+
+    run the commands on a view ─► `Commit` ─► answer
+      ▲    └ a key is unread ─► read ┐  └ conflict: forget all reads ┐
+      └──────────────────────────────┴───────────────────────────────┘
+
+Rules of this file:
+- the jobs of a slot that may write run one at a time, so they never conflict with each other. Safety rests on the commit alone;
+- a job that changes nothing, and has read everything at one moment, needs no log entry;
+- a repeated job always commits: only the log knows whether an earlier attempt did, and with which replies;
+- native writes cause conflicts. After one, the job makes them wait while it tries again (`node.holds`);
+- a command may answer `Later`, as a script does. If that answer is a `RaftCacheError`, the whole job fails;
+- errors go back to the job's sender, who decides about another attempt.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_MS
+from raftcache.edge.handlers import BUG
+from raftcache.errors import BatchTooLarge, DeadlineExpired, Overloaded, RaftCacheError
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.jobs import CONTENDED, Job, decode_job, pack
+from raftcache.gateway.redis.replies import encode
+from raftcache.gateway.redis.table import Later, Table
+from raftcache.gateway.redis.view import Unread, View
+from raftcache.gateway.translation import failure_of
+from raftcache.ids import Slot
+from raftcache.kv.operations import (
+    Get,
+    GetResult,
+    KeyEntry,
+    Operation,
+    Removal,
+    SessionStamp,
+    WriteResult,
+    result_bytes,
+)
+from raftcache.node.api import Hold, Reply, Request
+from raftcache.node.relay import Done, Relay
+
+CONFLICTS_MAX: Final = 4
+"""Then the job goes back to its sender, and the next one has its turn."""
+READS_AT_ONCE_MAX: Final = 128
+"""Their size is known only afterwards: with values of 1 MiB, half of the default `limits.in_flight_bytes_max`."""
+TURN_BYTES_MAX: Final = 4 << 20
+"""Of replies. A job may repeat one value a thousand times, and the limits on memory see that only between turns."""
+JOB_OVERHEAD_BYTES: Final = 2048
+HOLD_NS: Final[int] = 500 * NS_PER_MS
+"""The longest that other writes wait for a job: enough for a log entry, a read and the default `redis.script_cpu_ms`."""
+
+_HOLDING: Final = b"holding"
+"""In the token of the empty commit that begins a hold."""
+
+
+class _Run:
+    """A job in progress."""
+
+    def __init__(self, job: Job, done: Done, size: int) -> None:
+        self.job = job
+        self.done = done
+        self.size = size
+        self.read: dict[bytes, KeyEntry | None] = {}
+        self.read_bytes = 0
+        self.moments: set[tuple[int, int]] = set()
+        """Round and log index of the reads."""
+        self.round = 0
+        self.revision = 0
+        self.unread: list[bytes] = []
+        self.awaited = 0
+        """Requests at the node."""
+        self.failure: RaftCacheError | None = None
+        self.conflicts = 0
+        self.hold: Hold | None = None
+        self.view: View | None = None
+        """While its commands run."""
+        self.replies: list[bytes] = []
+        """Of those that have run on `view`."""
+        self.reply_bytes = 0
+        self.computed = b""
+        """The answer, if the commit in flight succeeds."""
+        self.answer: bytes | None = None
+
+    def note(self, reply: object) -> None:
+        data, place, expected = encode(reply, self.job.protocol), len(self.replies), self.job.expected
+        if place < len(expected) and _is_absence(data) and _is_absence(expected[place]):
+            data = expected[place]
+        self.replies.append(data)
+        self.reply_bytes += len(data)
+
+    def has_next_command(self) -> bool:
+        count, expected = len(self.replies), self.job.expected
+        if 0 < count <= len(expected) and self.replies[-1] != expected[count - 1]:
+            return False
+        return count < len(self.job.commands)
+
+
+class Executor:
+    """See the module. One per node."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        relay: Relay,
+        table: Table,
+        schedule: Callable[[], None],
+        on_bug: Callable[[Exception], None],
+    ) -> None:
+        """`schedule` asks for a call of `turn`."""
+        self._gateway = gateway
+        self._relay = relay
+        self._table = table
+        self._schedule = schedule
+        self._on_bug = on_bug
+        self._writers: dict[Slot, deque[_Run]] = {}
+        """The first of each slot is running."""
+        self._due: list[_Run] = []
+        self._requests: list[Request] = []
+
+    def on_job(self, message: bytes, done: Done) -> None:
+        """Takes a job from the relay."""
+        gateway = self._gateway
+        run = _Run(decode_job(message, gateway.clock.monotonic_ns()), done, len(message) + JOB_OVERHEAD_BYTES)
+        if gateway.unfinished.bytes > gateway.settings.unfinished_bytes_max:
+            done(Overloaded("unfinished requests hold limits.in_flight_bytes_max at the leader"))
+            return
+        gateway.unfinished.bytes += run.size
+        if run.job.stamp is not None:
+            writers = self._writers.setdefault(run.job.slot, deque())
+            writers.append(run)
+            if len(writers) > 1:
+                return
+        self._wake(run)
+
+    def turn(self) -> None:
+        """Takes each job that can go on one step further."""
+        due, self._due = self._due, []
+        size = 0
+        for run in due:
+            if size > TURN_BYTES_MAX:
+                self._wake(run)
+            else:
+                self._attend(run)
+                size += len(run.answer or run.computed) + run.reply_bytes
+        if self._requests:
+            requests, self._requests = self._requests, []
+            self._gateway.node.submit(requests, self)
+
+    def _attend(self, run: _Run) -> None:
+        try:
+            if run.failure is None and run.answer is None:
+                self._step(run)
+        except RaftCacheError as refusal:
+            run.failure = refusal
+        except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug must not block the slot
+            self._on_bug(error)
+            run.failure = RaftCacheError(BUG)
+        outcome = run.failure or run.answer
+        if outcome is not None:
+            self._finish(run, outcome)
+
+    def _step(self, run: _Run) -> None:
+        job, gateway = run.job, self._gateway
+        if gateway.clock.monotonic_ns() >= job.deadline_ns:
+            raise DeadlineExpired(f"the deadline passed among the transactions of slot {job.slot}")
+        if run.conflicts == CONFLICTS_MAX:
+            raise Overloaded("other clients keep changing the keys that it reads", metadata=CONTENDED)
+        _check_size(run.read_bytes, gateway.settings.batch_reply_bytes_max)
+        if run.conflicts and run.hold is None:
+            run.hold = Hold(set(run.unread), gateway.clock.monotonic_ns() + HOLD_NS)
+            self._ask(run, _HOLDING, Removal(job.slot, [], [], b"", job.namespace), None)
+            return
+        if not run.unread:
+            view = run.view = run.view or self._new_view(run)
+            if not self._run_commands(run, view):
+                return
+            replies = run.replies
+            run.view, run.replies, run.reply_bytes = None, [], 0
+            if not view.unread:
+                if job.expected and not self._stayed_absent(job):
+                    # No change, and no mark: EXEC aborts.
+                    view, replies = self._new_view(run), []
+                self._commit(run, view, pack(replies + view.messages))
+                return
+            named = [key for arguments in job.commands for key in self._table.find(arguments).keys(arguments)]
+            run.unread = [key for key in dict.fromkeys(view.unread + named) if key not in run.read]
+        run.round += 1
+        for key in run.unread[:READS_AT_ONCE_MAX]:
+            self._ask(run, key, Get(key, job.namespace), None)
+        del run.unread[:READS_AT_ONCE_MAX]
+
+    def _new_view(self, run: _Run) -> View:
+        job, gateway = run.job, self._gateway
+        now_ms = gateway.clock.wall_ms()
+        view = View(self._table, gateway.kv_limits, job.slot, run.read, now_ms=now_ms, protocol=job.protocol)
+        view.deadline_ns, view.revision = job.deadline_ns, run.revision
+        return view
+
+    def _run_commands(self, run: _Run, view: View) -> bool:
+        """Goes on with the job's commands. False: one of them answers later."""
+        while True:
+            _check_size(run.reply_bytes, self._gateway.settings.batch_reply_bytes_max)
+            if view.unread or not run.has_next_command():
+                return True
+            try:
+                reply = view.call(run.job.commands[len(run.replies)])
+            except Unread:
+                return True
+            if isinstance(reply, Later):
+                reply.start(partial(self._on_later, run, view))
+                return False
+            run.note(reply)
+
+    def _on_later(self, run: _Run, view: View, reply: object) -> None:
+        if isinstance(reply, RaftCacheError) and not view.unread:
+            run.failure = reply
+        else:
+            run.note(reply)
+        # At once: else each script of a pipeline would cost a turn of the event loop.
+        self._attend(run)
+        self._schedule()
+
+    def _stayed_absent(self, job: Job) -> bool:
+        """Whether nobody has created a key since WATCH found it absent."""
+        since = {job.commands[place][1]: int(mark[1:]) for place, mark in enumerate(job.expected) if _is_absence(mark)}
+        history = self._relay.running().watches.histories.of(job.shard)
+        return not since or (history is not None and not history.may_have_put(job.namespace, since))
+
+    def _commit(self, run: _Run, view: View, answer: bytes) -> None:
+        job = run.job
+        commit = view.commit(job.namespace)
+        if commit.changes or job.repeated:
+            assert job.stamp is not None, "a command writes, and its flags do not say so"
+            commit.reply = answer
+        elif len(run.moments) <= 1 and run.hold is None:
+            run.answer = answer
+            return
+        commit.check(self._gateway.kv_limits)
+        run.computed = answer
+        self._ask(run, b"", commit, job.stamp if commit.reply else None)
+
+    def _ask(self, run: _Run, key: bytes, operation: Operation, stamp: SessionStamp | None) -> None:
+        job = run.job
+        run.awaited += 1
+        self._requests.append(
+            Request((run, key), operation, job.slot, job.deadline_ns, job.shard, stamp, here_only=True, hold=run.hold)
+        )
+
+    def deliver(self, replies: list[Reply]) -> None:
+        """See `ReplySink`."""
+        for reply in replies:
+            run: _Run = reply.token[0]
+            result = reply.result
+            if isinstance(result, GetResult):
+                if not run.read:
+                    run.revision = result.revision
+                run.read[reply.token[1]] = result.entry
+                run.moments.add((run.round, reply.index))
+                size = result_bytes(result)
+                run.read_bytes += size
+                self._gateway.unfinished.bytes += size
+            elif not isinstance(result, WriteResult):
+                run.failure = failure_of(reply)
+            elif reply.token[1] == _HOLDING:
+                pass
+            elif result.previous is not None:
+                run.answer = result.previous.value or run.computed
+            else:
+                run.conflicts += 1
+                run.hold = None
+                run.unread = list(run.read)
+                self._forget_reads(run)
+            run.awaited -= 1
+            if not run.awaited:
+                self._wake(run)
+
+    def _forget_reads(self, run: _Run) -> None:
+        self._gateway.unfinished.bytes -= run.read_bytes
+        run.read, run.read_bytes, run.moments = {}, 0, set()
+
+    def _wake(self, run: _Run) -> None:
+        self._due.append(run)
+        self._schedule()
+
+    def _finish(self, run: _Run, outcome: bytes | RaftCacheError) -> None:
+        self._forget_reads(run)
+        self._gateway.unfinished.bytes -= run.size
+        if run.hold is not None:
+            run.hold.deadline_ns = 0
+        if run.job.stamp is not None:
+            writers = self._writers[run.job.slot]
+            writers.popleft()
+            if writers:
+                self._wake(writers[0])
+            else:
+                del self._writers[run.job.slot]
+        run.done(outcome)
+
+
+def _is_absence(mark: bytes) -> bool:
+    """Such a mark is a revision; see `transactions`."""
+    return mark.startswith(b":")
+
+
+def _check_size(size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise BatchTooLarge(
+            f"it reads {size} bytes or more in one slot; limits.batch_reply_bytes_max allows {bytes_max}"
+        )

@@ -1,0 +1,137 @@
+"""What the connections of a node's Redis ports share: the commands, the courier, the executor, and the turn.
+
+All that happens in one turn of the event loop is done at its end: one list of requests for the node, one write for each connection.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from raftcache.edge.clients import ClientPort, Clients
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis import cluster, databases, introspection, jobs, keys, pubsub, scans, strings, transactions
+from raftcache.gateway.redis.channels import Channels
+from raftcache.gateway.redis.client import Client
+from raftcache.gateway.redis.connection import RedisConnection
+from raftcache.gateway.redis.courier import Courier
+from raftcache.gateway.redis.databases import Databases
+from raftcache.gateway.redis.executor import Executor
+from raftcache.gateway.redis.interpreter import Interpreter
+from raftcache.gateway.redis.keyspace import Keyspace
+from raftcache.gateway.redis.scripts import Scripts
+from raftcache.gateway.redis.table import Command, Table
+from raftcache.gateway.redis.topology import Topology
+from raftcache.node.namespace_catalog import NamespaceCatalog
+from raftcache.node.relay import Relay
+
+
+class Loop(Protocol):
+    """What the front needs of an event loop."""
+
+    def call_soon(self, callback: Callable[[], None], /) -> object: ...
+    def call_later(self, seconds: float, callback: Callable[[], None], /) -> object: ...
+
+
+@dataclass(frozen=True, slots=True)
+class RedisSettings:
+    """The section `[redis]`."""
+
+    deadline_ms: int = 4_000
+    strict_multi: bool = False
+    database_bytes_max: int = 1 << 30
+    script_cpu_ms: int = 250
+    script_memory_bytes: int = 64 << 20
+    keyspace_events: str = "AKE"
+    strict_order: bool = False
+
+
+class RedisFront:
+    """See the module. One per node."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        relay: Relay,
+        catalog: NamespaceCatalog,
+        clients: Clients,
+        settings: RedisSettings,
+        loop: Loop,
+    ) -> None:
+        self.gateway: Gateway = gateway
+        self.relay = relay
+        self.databases: Databases = Databases(catalog, settings.database_bytes_max)
+        self.clients = clients
+        self.settings = settings
+        self.loop = loop
+        self.started_ns = gateway.clock.monotonic_ns()
+        self.connected: dict[int, Client] = {}
+        self.arrived = 0
+        """Connections since the start."""
+        self._scheduled = False
+        self._touched: list[RedisConnection] = []
+        self._interpreter = Interpreter(
+            gateway.clock,
+            self.schedule,
+            clients.on_bug,
+            cpu_ms=settings.script_cpu_ms,
+            memory_bytes=settings.script_memory_bytes,
+        )
+        self.commands: list[Command] = [
+            *strings.COMMANDS,
+            *keys.COMMANDS,
+            *databases.COMMANDS,
+            *scans.COMMANDS,
+            *transactions.COMMANDS,
+            *Scripts(gateway, relay, self._interpreter).commands(),
+            *introspection.COMMANDS,
+            *pubsub.COMMANDS,
+            *cluster.DISABLED,
+        ]
+        self.table: Table = Table(self.commands)
+        self._cluster_table: Table = Table(self.commands + cluster.COMMANDS)
+        self.topology: Topology = Topology(self)
+        self.channels: Channels = Channels(self)
+        self.keyspace: Keyspace = Keyspace(self)
+        self.courier: Courier = Courier(self, gateway, settings.deadline_ms)
+        self._executor = Executor(gateway, relay, self.table, self.schedule, clients.on_bug)
+        relay.handlers[jobs.TOPIC] = self._executor.on_job
+
+    def connect(self, port: ClientPort) -> RedisConnection:
+        """The connection of a client that comes to the standalone port."""
+        self.arrived += 1
+        return RedisConnection(self, port, self.arrived)
+
+    def connect_cluster(self, port: ClientPort) -> RedisConnection:
+        """The same for the cluster port, after `Topology.advertise`."""
+        connection = self.connect(port)
+        client = connection.client
+        client.mode, client.table, client.strict = "cluster", self._cluster_table, True
+        client.gates.append(cluster.redirect)
+        return connection
+
+    def touch(self, connection: RedisConnection) -> None:
+        """The connection has something to do."""
+        self._touched.append(connection)
+        self.schedule()
+
+    def schedule(self) -> None:
+        """Something is to be done at the end of this turn."""
+        if not self._scheduled:
+            self._scheduled = True
+            self.loop.call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        now_ns = self.gateway.clock.monotonic_ns()
+        touched, self._touched = self._touched, []
+        for connection in touched:
+            try:
+                connection.turn(now_ns)
+            except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
+                self.clients.on_bug(error)
+                connection.abort()
+        self._scheduled = False
+        if self._touched:
+            self.schedule()
+        self.courier.turn()
+        self._executor.turn()
+        self._interpreter.turn()

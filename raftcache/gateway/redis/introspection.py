@@ -1,0 +1,291 @@
+"""The commands about the connection and the server: what clients send when they connect, and what tools ask.
+
+Clients choose their commands by the version that they are told, so it is the one whose replies the tests compare.
+"""
+
+import os
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.redis.channels import PATTERN, PLAIN, SHARDED
+from raftcache.gateway.redis.client import Client
+from raftcache.gateway.redis.databases import DATABASES, describe
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, text, verbatim
+from raftcache.gateway.redis.rounds import Errand
+from raftcache.gateway.redis.table import Command, Later, integer, wrong_arity
+from raftcache.version import VERSION
+
+REDIS_VERSION: Final = "7.0.15"
+INFO_PATIENCE_MS: Final = 500
+"""Clients send INFO to connect. Without leaders they get it after this time, without the counts of keys and bytes."""
+
+# --- The connection ---------------------------------------------------------------------------------------------------
+
+
+def _hello(client: Client, arguments: list[bytes]) -> object:
+    protocol, name = client.protocol, client.name
+    if len(arguments) > 1:
+        protocol = integer(arguments[1], "ERR Protocol version is not an integer or out of range")
+        if protocol not in (2, 3):
+            raise CommandError("NOPROTO unsupported protocol version")
+    at = 2
+    while at < len(arguments):
+        option = arguments[at].upper()
+        if option == b"AUTH" and at + 2 < len(arguments):
+            _auth(client, arguments[at : at + 3])
+            at += 3
+        elif option == b"SETNAME" and at + 1 < len(arguments):
+            name = _printable(arguments[at + 1], "Client names")
+            at += 2
+        else:
+            raise CommandError(f"ERR Syntax error in HELLO option '{text(arguments[at])}'")
+    client.protocol, client.name = protocol, name
+    return {
+        b"server": b"redis",
+        b"version": REDIS_VERSION.encode(),
+        b"proto": protocol,
+        b"id": client.id,
+        b"mode": client.mode.encode(),
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+def _auth(client: Client, arguments: list[bytes]) -> object:
+    """As a Redis without a password: its one user, `default`, takes any."""
+    if len(arguments) > 3:
+        raise CommandError(SYNTAX)
+    if len(arguments) == 2:
+        raise CommandError(
+            "ERR AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        )
+    if arguments[1] != b"default":
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+    return "OK"
+
+
+def _ping(caller: object, arguments: list[bytes]) -> object:
+    if len(arguments) > 2:
+        raise wrong_arity("ping")
+    return arguments[1] if len(arguments) == 2 else "PONG"
+
+
+def _ping_served(client: Client, arguments: list[bytes]) -> object:
+    reply = _ping(client, arguments)
+    return [b"pong", b"".join(arguments[1:])] if client.only_listens() else reply
+
+
+def _quit(client: Client, arguments: list[bytes]) -> object:
+    client.connection.quit()
+    return "OK"
+
+
+def _reset(client: Client, arguments: list[bytes]) -> object:
+    client.reset()
+    return "RESET"
+
+
+def _set_name(client: Client, arguments: list[bytes]) -> object:
+    client.name = _printable(arguments[2], "Client names")
+    return "OK"
+
+
+def _set_info(client: Client, arguments: list[bytes]) -> object:
+    attribute = arguments[2].lower()
+    if attribute not in (b"lib-name", b"lib-ver"):
+        raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
+    client.library[attribute] = _printable(arguments[3], text(attribute))
+    return "OK"
+
+
+def _printable(name: bytes, what: str) -> bytes:
+    if len(name) > 1024:
+        raise CommandError(f"ERR {what} cannot be longer than 1024 bytes.")
+    if not all(0x21 <= byte <= 0x7E for byte in name):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def _no_evict(client: Client, arguments: list[bytes]) -> object:
+    """Accepted without effect: no client may take a node's memory."""
+    if arguments[2].upper() not in (b"ON", b"OFF"):
+        raise CommandError(SYNTAX)
+    return "OK"
+
+
+def _describe(client: Client) -> str:
+    connection, transaction, now_ns = client.connection, client.transaction, client.front.gateway.clock.monotonic_ns()
+    fields = {
+        "id": client.id,
+        "addr": connection.address,
+        "name": client.name.decode(),
+        "age": (now_ns - connection.born_ns) // NS_PER_SECOND,
+        "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
+        "flags": "x" if transaction.open else "P" if client.subscriptions else "N",
+        "db": client.database,
+        "sub": len(client.subscriptions.get(PLAIN, {})),
+        "psub": len(client.subscriptions.get(PATTERN, {})),
+        "ssub": len(client.subscriptions.get(SHARDED, {})),
+        "multi": len(transaction.queued) if transaction.open else -1,
+        "tot-mem": connection.held,
+        "user": "default",
+        "resp": client.protocol,
+        "lib-name": client.library.get(b"lib-name", b"").decode(),
+        "lib-ver": client.library.get(b"lib-ver", b"").decode(),
+    }
+    return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
+
+
+def _list(client: Client, arguments: list[bytes]) -> object:
+    clients, words = list(client.front.connected.values()), [word.upper() for word in arguments[2:]]
+    if len(words) > 1 and words[0] == b"ID":
+        wanted = {integer(word, "ERR Invalid client ID") for word in words[1:]}
+        clients = [each for each in clients if each.id in wanted]
+    elif len(words) == 2 and words[0] == b"TYPE":
+        clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
+    elif words:
+        raise CommandError(SYNTAX)
+    return verbatim("".join([_describe(each) for each in clients]), client.protocol)
+
+
+# --- The server -------------------------------------------------------------------------------------------------------
+
+
+def _info(client: Client, arguments: list[bytes]) -> object:
+    front = client.front
+    bytes_max, policy = front.databases.limit_of(client.database)
+    sections: dict[str, dict[str, object]] = {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "raftcache_version": VERSION,
+            "redis_mode": client.mode,
+            "arch_bits": 64,
+            "process_id": os.getpid(),
+            "uptime_in_seconds": (front.gateway.clock.monotonic_ns() - front.started_ns) // NS_PER_SECOND,
+        },
+        "Clients": {"connected_clients": len(front.connected), "maxclients": front.clients.limits.connections_max},
+        "Memory": {"maxmemory": bytes_max, "maxmemory_policy": policy},
+        "Persistence": {"loading": 0, "aof_enabled": 1},
+        "Stats": {"total_connections_received": front.arrived},
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Cluster": {"cluster_enabled": int(client.mode == "cluster")},
+    }
+    wanted = {text(argument).title() for argument in arguments[1:]}
+    if not wanted or wanted & {"All", "Default", "Everything"}:
+        wanted = set()
+    elif not wanted & {"Keyspace", "Memory"}:
+        return _shown(client, sections, wanted)
+
+    def answer(done: Callable[[object], None], failure: object) -> None:
+        done(failure if failure and wanted else _shown(client, sections, wanted))
+
+    count, patience_ms = partial(describe, client, sections), front.settings.deadline_ms if wanted else INFO_PATIENCE_MS
+    return Later(lambda done: Errand(client, count, partial(answer, done), patience_ms).attempt())
+
+
+def _shown(client: Client, sections: dict[str, dict[str, object]], wanted: set[str]) -> object:
+    shown = [
+        f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
+        for title, fields in sections.items()
+        if not wanted or title in wanted
+    ]
+    return verbatim("\r\n".join(shown), client.protocol)
+
+
+def _config_get(client: Client, arguments: list[bytes]) -> object:
+    bytes_max, policy = client.front.databases.limit_of(client.database)
+    settings = {
+        "appendfsync": "always",
+        "appendonly": "yes",
+        "cluster-enabled": "yes" if client.mode == "cluster" else "no",
+        "databases": "1" if client.mode == "cluster" else str(DATABASES),
+        "maxmemory": str(bytes_max),
+        "maxmemory-policy": policy,
+        "maxclients": str(client.front.clients.limits.connections_max),
+        "notify-keyspace-events": client.front.keyspace.letters,
+        "proto-max-bulk-len": str(client.front.gateway.kv_limits.value_bytes_max),
+        "save": "",
+        "timeout": "0",
+    }
+    patterns = [text(argument).lower() for argument in arguments[2:]]
+    names = [name for name in settings if any(fnmatchcase(name, pattern) for pattern in patterns)]
+    return {name.encode(): settings[name].encode() for name in names}
+
+
+def _time(now_ms: int) -> object:
+    return [b"%d" % (now_ms // 1000), b"%d" % (now_ms % 1000 * 1000)]
+
+
+def _wait(client: Client, arguments: list[bytes]) -> object:
+    """The followers that certainly have each answered write: with the leader, a majority."""
+    integer(arguments[1])
+    if integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
+        raise CommandError("ERR timeout is negative")
+    return min([len(shard.replica_nodes) // 2 for shard in client.front.gateway.routes.table().shards], default=0)
+
+
+def _row(command: Command) -> object:
+    first, last, step = command.positions
+    subcommands = [_row(each) for each in command.subcommands.values()]
+    return [command.name.encode(), command.arity, command.flags, first, last, step, [], [], [], subcommands]
+
+
+def _command_info(client: Client, arguments: list[bytes]) -> object:
+    commands = client.table.commands
+    names = [name.upper() for name in arguments[2:]] or list(commands)
+    return [_row(commands[name]) if name in commands else None for name in names]
+
+
+def _command_list(client: Client, arguments: list[bytes]) -> object:
+    return [name.lower() for name in client.table.commands]
+
+
+def _command_keys(client: Client, arguments: list[bytes]) -> object:
+    if arguments[2].upper() not in client.table.commands:
+        raise CommandError("ERR Invalid command specified")
+    command = client.table.find(arguments[2:])
+    keys = command.keys(arguments[2:])
+    if not keys and command.find_keys is None:
+        raise CommandError("ERR The command has no key arguments")
+    return keys
+
+
+_ANY_TIME: Final = "loading stale"
+_OWN: Final = "noscript loading stale"
+
+COMMANDS: Final[list[Command]] = [
+    Command("hello", -1, _OWN, serve=_hello, in_multi="between"),
+    Command("auth", -2, _OWN, serve=_auth),
+    Command("ping", -1, "fast", run=_ping, serve=_ping_served),
+    Command("echo", 2, "fast", run=_ping, serve=_ping),
+    Command("quit", -1, _OWN, serve=_quit, in_multi="now"),
+    Command("reset", 1, _OWN, serve=_reset, in_multi="now"),
+    Command("client|id", 2, _OWN, serve=lambda client, _: client.id),
+    Command("client|getname", 2, _OWN, serve=lambda client, _: client.name or None),
+    Command("client|setname", 3, _OWN, serve=_set_name),
+    Command("client|setinfo", 4, _OWN, serve=_set_info),
+    Command("client|no-evict", 3, _OWN, serve=_no_evict),
+    Command("client|info", 2, _OWN, serve=lambda client, _: verbatim(_describe(client), client.protocol)),
+    Command("client|list", -2, _OWN, serve=_list),
+    Command("info", -1, _ANY_TIME, serve=_info),
+    Command("config|get", -3, _OWN, serve=_config_get),
+    Command(
+        "time",
+        1,
+        _ANY_TIME,
+        run=lambda view, _: _time(view.now_ms),
+        serve=lambda client, _: _time(client.front.gateway.clock.wall_ms()),
+    ),
+    Command("role", 1, _OWN, serve=lambda client, _: [b"master", 0, []]),
+    Command("wait", 3, "noscript", serve=_wait),
+    Command("command", -1, _ANY_TIME, serve=_command_info),
+    Command("command|info", -2, _ANY_TIME, serve=_command_info),
+    Command("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
+    Command("command|list", 2, _ANY_TIME, serve=_command_list),
+    Command("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
+    Command("command|getkeys", -3, _ANY_TIME, serve=_command_keys),
+]

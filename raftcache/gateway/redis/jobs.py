@@ -1,0 +1,72 @@
+"""A job: commands of one slot on their way to its leader, where they run atomically. Its answer is their replies, packed.
+Behind the replies come the messages that scripts have published.
+
+Nodes of several releases exchange these bytes, and sessions keep answers: another format needs another topic.
+"""
+
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.ids import ShardId, Slot
+from raftcache.kv.operations import SessionStamp
+
+TOPIC: Final = b"redis.job"
+CONTENDED: Final = {"job": "contended"}
+"""Metadata of the refusal of a job whose keys others kept changing."""
+
+_HEAD: Final = struct.Struct("<IHIBQ?QQQ")
+
+
+@dataclass(slots=True)
+class Job:
+    """See the module."""
+
+    shard: ShardId
+    slot: Slot
+    namespace: int
+    protocol: int
+    deadline_ns: int
+    repeated: bool
+    """An earlier attempt under `stamp` may have committed, or may still."""
+    stamp: SessionStamp | None
+    """None if no command writes."""
+    expected: list[bytes]
+    """The marks that the first commands, WATCH of one key each, must give. The job ends with the first that differs."""
+    commands: list[list[bytes]]
+
+
+def encode_job(job: Job, now_ns: int) -> bytes:
+    """The deadline travels as the time that is left."""
+    stamp = job.stamp or SessionStamp(0, 0, 0)
+    numbers = (stamp.session, stamp.sequence, stamp.first_unacked)
+    left_ns = max(0, job.deadline_ns - now_ns)
+    head = _HEAD.pack(job.shard, job.slot, job.namespace, job.protocol, left_ns, job.repeated, *numbers)
+    return pack([head, pack(job.expected), *[pack(command) for command in job.commands]])
+
+
+def decode_job(data: bytes, now_ns: int) -> Job:
+    """Raises: `ValueError`, `struct.error`."""
+    head, expected, *packed = unpack(data)
+    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked = _HEAD.unpack(head)
+    stamp = SessionStamp(session, sequence, first_unacked) if session else None
+    commands = [unpack(command) for command in packed]
+    return Job(shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands)
+
+
+def pack(parts: list[bytes]) -> bytes:
+    """Their count, their lengths, their bytes."""
+    return struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)) + b"".join(parts)
+
+
+def unpack(data: bytes) -> list[bytes]:
+    """The inverse of `pack`. Raises: `ValueError`, `struct.error`."""
+    count = int.from_bytes(data[:4], "little")
+    at = 4 + 4 * count
+    parts = []
+    for size in struct.unpack_from(f"<{count}I", data, 4):
+        parts.append(data[at : at + size])
+        at += size
+    if at != len(data):
+        raise ValueError(f"a list of {at} bytes came in {len(data)}")
+    return parts

@@ -1,0 +1,97 @@
+-- Redis' conversions between replies and Lua's values.
+
+local find, format, sub = string.find, string.format, string.sub
+local DEPTH_MAX = 100 -- Clients parse replies by recursion.
+local resp = {}
+
+-- The value of the reply that begins at `at`, and where the next one begins.
+function resp.decode(data, at)
+  local stop = find(data, "\r\n", at, true)
+  local kind, line = sub(data, at, at), sub(data, at + 1, stop - 1)
+  at = stop + 2
+  if kind == "+" then return { ok = line }, at end
+  if kind == "-" then return { err = line }, at end
+  if kind == "_" then return nil, at end
+  local number = tonumber(line)
+  if kind == ":" then return number, at end
+  if number < 0 then return false, at end
+  if kind == "$" then return sub(data, at, at + number - 1), at + number + 2 end
+  assert(kind == "*", "no command of a script has such a reply")
+  local array = {}
+  for i = 1, number do
+    array[i], at = resp.decode(data, at)
+  end
+  return array, at
+end
+
+local function line(text)
+  return (text:match("^%Z*"):gsub("[\r\n]", " "))
+end
+
+local function bulk(text)
+  return "$" .. #text .. "\r\n" .. text .. "\r\n"
+end
+
+local function field(value, name, kind)
+  local found = rawget(value, name)
+  return type(found) == kind and found
+end
+
+-- The reply for a table that stands for a single value, if it is one.
+local function tagged(value, resp3)
+  if field(value, "err", "string") then return "-" .. line(value.err) .. "\r\n" end
+  if field(value, "ok", "string") then return "+" .. line(value.ok) .. "\r\n" end
+  if field(value, "double", "number") then
+    local text = format("%.17g", value.double)
+    return resp3 and "," .. text .. "\r\n" or bulk(text)
+  end
+  if field(value, "big_number", "string") then
+    return resp3 and "(" .. line(value.big_number) .. "\r\n" or bulk(line(value.big_number))
+  end
+  local text = field(value, "verbatim_string", "table")
+  if text and field(text, "format", "string") and field(text, "string", "string") then
+    return resp3 and "=" .. sub(bulk(format("%-3.3s:", text.format) .. text.string), 2) or bulk(text.string)
+  end
+end
+
+-- Appends to `out`; false if the value is too deep. Calls no metamethod.
+local function put(out, value, depth)
+  local kind, place, resp3 = type(value), #out + 1, out.resp3
+  if kind == "string" then
+    out[place] = bulk(value)
+  elseif kind == "number" then
+    out[place] = format(":%d\r\n", value)
+  elseif kind == "boolean" and out.booleans and resp3 then
+    out[place] = value and "#t\r\n" or "#f\r\n"
+  elseif kind == "boolean" and (value or out.booleans) then
+    out[place] = value and ":1\r\n" or ":0\r\n"
+  elseif kind ~= "table" then
+    out[place] = resp3 and "_\r\n" or "$-1\r\n"
+  else
+    out[place] = tagged(value, resp3) or false
+  end
+  if out[place] then return true end
+  if depth > DEPTH_MAX then return false end
+
+  local map, count = field(value, "map", "table"), 0
+  local keyed = map or field(value, "set", "table")
+  for key, each in (keyed and pairs or ipairs)(keyed or value) do
+    if keyed and not put(out, key, depth + 1) then return false end
+    if (map or not keyed) and not put(out, each, depth + 1) then return false end
+    count = count + 1
+  end
+  if keyed and resp3 then
+    out[place] = (map and "%" or "~") .. count .. "\r\n"
+  else
+    out[place] = "*" .. (map and 2 * count or count) .. "\r\n"
+  end
+  return true
+end
+
+-- `resp3`: the client speaks it. `booleans`: so does the script.
+function resp.encode(value, resp3, booleans)
+  local out = { resp3 = resp3, booleans = booleans }
+  return put(out, value, 1) and table.concat(out) or "-ERR reached lua stack limit\r\n"
+end
+
+return resp

@@ -1,0 +1,249 @@
+-- What a script sees, and the messages of `interpreter.py`. Returns the function that serves one script.
+--
+-- Rules of this file:
+-- - a script reaches only what `shared` lists;
+-- - each table that it reaches is made for its run, so not even `rawset` leaves a trace for the next script;
+-- - a message is read or written whole, or the process ends.
+
+local directory, first_seed = ...
+local function library(name)
+  return dofile(directory .. "/" .. name .. ".lua")
+end
+
+local resp = library("resp")
+local EXIT_NO_MEMORY = 3
+local NO_MEMORY = "not enough memory"
+local KEPT_KIB_MAX = 4096 -- Compiled scripts and garbage: both count against the next script's memory.
+local SOURCE = "@user_script"
+
+local globals, protocol, seeded -- Of the script that runs.
+
+-- Messages -----------------------------------------------------------------------------------------------------------
+
+local function word(n)
+  return string.char(n % 256, math.floor(n / 2 ^ 8) % 256, math.floor(n / 2 ^ 16) % 256, math.floor(n / 2 ^ 24))
+end
+
+local function read(size)
+  local data = size == 0 and "" or io.read(size)
+  return data and #data == size and data or os.exit(0)
+end
+
+local function read_word()
+  local a, b, c, d = read(4):byte(1, 4)
+  return a + 256 * (b + 256 * (c + 256 * d))
+end
+
+local function receive()
+  local parts = {}
+  for i = 1, read_word() do parts[i] = read_word() end
+  for i = 1, #parts do parts[i] = read(parts[i]) end
+  return parts
+end
+
+local function send(parts)
+  local size = 4
+  for i = 1, #parts do size = size + 4 + #parts[i] end
+  io.write(word(size), word(#parts))
+  for i = 1, #parts do io.write(word(#parts[i])) end
+  for i = 1, #parts do io.write(parts[i]) end
+  io.flush()
+end
+
+local function or_exit(ok, result)
+  if not ok then os.exit(result == NO_MEMORY and EXIT_NO_MEMORY or 1) end
+  return result
+end
+
+local function ask(parts)
+  or_exit(pcall(send, parts))
+  return or_exit(pcall(receive))[1] or error("this run is void")
+end
+
+-- The library `redis` ------------------------------------------------------------------------------------------------
+
+local redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000F,
+  log = function() end,
+  replicate_commands = function() return true end,
+}
+
+local function failure(text)
+  return { err = "ERR " .. text }
+end
+
+function redis.pcall(...)
+  local parts, count = { "call", tostring(protocol), ... }, select("#", ...)
+  if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
+  for i = 3, count + 2 do
+    if type(parts[i]) == "number" then
+      parts[i] = string.format("%.17g", parts[i])
+    elseif type(parts[i]) ~= "string" then
+      return failure("Lua redis lib command arguments must be strings or integers")
+    end
+  end
+  return (resp.decode(ask(parts), 1))
+end
+
+function redis.call(...)
+  local reply = redis.pcall(...)
+  if type(reply) == "table" and reply.err then error(reply) end
+  return reply
+end
+
+function redis.sha1hex(...)
+  if select("#", ...) ~= 1 then error(failure("wrong number of arguments")) end
+  local kind = type(...)
+  return ask({ "sha1", (kind == "string" or kind == "number") and tostring(...) or "" })
+end
+
+function redis.status_reply(text)
+  return type(text) == "string" and { ok = text } or failure("wrong number or type of arguments")
+end
+
+function redis.error_reply(text)
+  if type(text) ~= "string" then return failure("wrong number or type of arguments") end
+  text = text:gsub("^%-", ""):gsub("[\r\n]+$", "")
+  return text:find(" ", 1, true) and { err = text } or failure(text)
+end
+
+function redis.setresp(version)
+  version = tonumber(version)
+  if version ~= 2 and version ~= 3 then error(failure("RESP version must be 2 or 3.")) end
+  protocol = version
+end
+
+function redis.set_repl(flags)
+  if flags ~= redis.REPL_ALL then error(failure("every write is replicated: only REPL_ALL is supported")) end
+end
+
+-- Globals ------------------------------------------------------------------------------------------------------------
+
+local shared = { redis = redis, cjson = library("cjson"), cmsgpack = library("cmsgpack"), bit = library("bit") }
+for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select
+  setmetatable string table tonumber tostring type xpcall]]):gmatch("%S+") do
+  shared[name] = _G[name]
+end
+string.dump = nil
+getmetatable("").__metatable = false
+
+local randomseed = math.randomseed
+randomseed(first_seed)
+function math.randomseed(seed)
+  seeded = seeded or math.random(2 ^ 30) -- The next script goes on from here.
+  randomseed(seed)
+end
+
+-- Lua does not verify bytecode, which begins with ESC. Behind a space that is a syntax error.
+local function compile(text, name)
+  return loadstring(" " .. text, name)
+end
+
+function shared.loadstring(text)
+  local chunk, problem = compile(text, "=loadstring")
+  return chunk and setfenv(chunk, globals), problem
+end
+
+-- Lua's own overflows an integer on a huge range (CVE-2025-46817).
+function shared.unpack(list, first, last)
+  if type(list) ~= "table" then error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2) end
+  first, last = tonumber(first) or 1, tonumber(last) or #list
+  if not (math.abs(first) < 2 ^ 29 and math.abs(last) < 2 ^ 29) then error("too many results to unpack", 2) end
+  return unpack(list, first, last)
+end
+
+local function with_plain_error(ok, ...)
+  local text = not ok and type((...)) == "table" and rawget((...), "err")
+  if type(text) == "string" then return false, text end
+  return ok, ...
+end
+
+function shared.pcall(...)
+  return with_plain_error(pcall(...))
+end
+
+-- The other options would outlast the script.
+function shared.collectgarbage(option)
+  return (option == nil or option == "collect" or option == "count") and collectgarbage(option) or 0
+end
+
+local function refuse_change()
+  error("Attempt to modify a readonly table", 2)
+end
+
+local function read_only(index)
+  return setmetatable({}, { __index = index, __newindex = refuse_change, __metatable = false })
+end
+
+local on_first_use = {
+  __index = function(used, name)
+    local value = shared[name]
+    if value == nil then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+    used[name] = type(value) == "table" and read_only(value) or value
+    return used[name]
+  end,
+}
+
+-- Running ------------------------------------------------------------------------------------------------------------
+
+-- The text of an error, and the script's line. A tail call leaves no line.
+local function locate(problem)
+  local text = type(problem) ~= "table" and "ERR " .. tostring(problem) or rawget(problem, "err")
+  local found = { text = type(text) == "string" and text or "ERR unknown error" }
+  for level = 2, 20 do
+    local frame = debug.getinfo(level, "Sl")
+    if frame and frame.source == SOURCE then
+      found.line = frame.currentline
+      break
+    end
+  end
+  return found
+end
+
+local function run(chunk, text, keys, arguments)
+  local used = setmetatable({ KEYS = keys, ARGV = arguments }, on_first_use)
+  globals = read_only(used)
+  used._G = globals
+  local ok, result = xpcall(setfenv(chunk, globals), locate)
+  globals = nil
+  setfenv(chunk, {})
+  if seeded then randomseed(seeded) end
+  if ok then return result end
+  if result == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
+  if type(result) ~= "table" then result = { text = "ERR " .. result } end
+  local line = result.line or text:find("\n", 1, true) and "?" or 1
+  return { err = result.text .. " script: " .. ask({ "name" }) .. ", on " .. SOURCE .. ":" .. line .. "." }
+end
+
+local compiled = {}
+
+local function serve_one()
+  local request = receive()
+  local text, client_protocol, key_count = request[1], request[2], tonumber(request[3])
+  local chunk, result = compiled[text], nil
+  protocol, seeded = 2, nil
+  if not chunk then
+    chunk, result = compile(text, SOURCE)
+    compiled[text] = chunk
+  end
+  if not chunk then
+    result = failure("Error compiling script (new function): " .. result)
+  elseif key_count then
+    local keys, arguments = {}, {}
+    for i = 4, #request do table.insert(i - 3 <= key_count and keys or arguments, request[i]) end
+    result = run(chunk, text, keys, arguments)
+  end
+  return resp.encode(result, client_protocol == "3", protocol == 3)
+end
+
+return function()
+  local reply = or_exit(pcall(serve_one))
+  -- Before the reply: if this takes too long, the script that made the garbage is blamed.
+  if gcinfo() > KEPT_KIB_MAX then
+    compiled = {}
+    collectgarbage()
+  end
+  or_exit(pcall(send, { "reply", reply }))
+end

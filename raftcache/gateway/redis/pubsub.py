@@ -1,0 +1,202 @@
+"""SUBSCRIBE, PUBLISH and their relatives."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, pushed
+from raftcache.gateway.redis.client import Client
+from raftcache.gateway.redis.jobs import pack, unpack
+from raftcache.gateway.redis.replies import CommandError, Encoded, text
+from raftcache.gateway.redis.spread import Call
+from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later, wrong_arity
+from raftcache.gateway.redis.view import View
+from raftcache.kv.limits import KvLimits, check_value
+from raftcache.kv.operations import Access
+
+NAME_BYTES_MAX: Final = 1024
+"""Of a channel or pattern: room for the longest key behind a prefix. It bounds the time of a match."""
+TURN_CHANNELS_MAX: Final = 256
+"""Subscribed to in one turn: about a millisecond. One pattern may take longer to compile."""
+
+
+def _check_names(names: list[bytes]) -> None:
+    if any(len(name) > NAME_BYTES_MAX for name in names):
+        raise CommandError(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
+
+
+# --- Subscribers ------------------------------------------------------------------------------------------------------
+
+
+def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+    front, names = client.front, arguments[1:]
+    _refuse_in_multi(client)
+    _check_names(names)
+    if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
+        return Later(partial(_enter, client, kind, names, []))
+    # It learns what a scan would.
+    front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [Access(b"", None, True, False)])
+
+    def entered(done: Callable[[object], None], reply: object) -> None:
+        front.channels.keyspace_subscriptions -= 1
+        done(reply)
+
+    def watching(done: Callable[[object], None], error: RaftCacheError | None) -> None:
+        if error is not None:
+            done(error)
+            return
+        # The watcher must stay while other names are entered first.
+        front.channels.keyspace_subscriptions += 1
+        _enter(client, kind, names, [], partial(entered, done))
+
+    return Later(lambda done: front.keyspace.watch(partial(watching, done)))
+
+
+def _enter(
+    client: Client, kind: bytes, names: list[bytes], replies: list[bytes], done: Callable[[object], None]
+) -> None:
+    """Subscribes to the names that have no reply yet, a few in each turn."""
+    if _while_subscribed not in client.gates:
+        client.gates.insert(0, _while_subscribed)
+    for name in names[len(replies) : len(replies) + (1 if kind == PATTERN else TURN_CHANNELS_MAX)]:
+        client.front.channels.subscribe(client, kind, name)
+        replies.append(_confirmation(client, kind, b"subscribe", name))
+    if len(replies) < len(names) and client.connection.is_open():
+        client.front.loop.call_soon(partial(_enter, client, kind, names, replies, done))
+    else:
+        done(Encoded(b"".join(replies)))
+
+
+def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+    _refuse_in_multi(client)
+    replies = []
+    for name in arguments[1:] or list(client.subscriptions.get(kind, {})):
+        client.front.channels.unsubscribe(client, kind, name)
+        replies.append(_confirmation(client, kind, b"unsubscribe", name))
+    return Encoded(b"".join(replies) or _confirmation(client, kind, b"unsubscribe", None))
+
+
+def _confirmation(client: Client, kind: bytes, verb: bytes, name: bytes | None) -> bytes:
+    counted = [SHARDED] if kind == SHARDED else [PLAIN, PATTERN]
+    count = sum([len(client.subscriptions.get(each, {})) for each in counted])
+    return pushed([kind + verb, name, count], client.protocol)
+
+
+def _refuse_in_multi(client: Client) -> None:
+    """Several confirmations would not fit into one place of EXEC's reply."""
+    if client.transaction.open:
+        client.transaction.refused = True
+        raise CommandError("ERR Command not allowed inside a transaction")
+
+
+def _while_subscribed(client: Client, call: Call) -> None:
+    name = call.command.name
+    if client.only_listens() and not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
+        raise CommandError(
+            f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
+            "are allowed in this context"
+        )
+
+
+# --- Publishers -------------------------------------------------------------------------------------------------------
+
+
+def _message(kind: bytes, arguments: list[bytes], limits: KvLimits) -> bytes:
+    _check_names([arguments[1]])
+    check_value(arguments[2], limits)
+    return pack([kind, arguments[1], arguments[2]])
+
+
+def _publish(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+    message = _message(kind, arguments, client.front.gateway.kv_limits)
+    return Later(partial(client.front.channels.publish, [message]))
+
+
+def _publish_after_commit(kind: bytes, view: View, arguments: list[bytes]) -> object:
+    """In a script. Nobody has received the message yet."""
+    message = _message(kind, arguments, view.limits)
+    view.written_bytes += len(message)
+    view.messages.append(message)
+    return 0
+
+
+# --- PUBSUB and CONFIG SET --------------------------------------------------------------------------------------------
+
+
+def _survey(client: Client, question: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
+    """Of all nodes. On the cluster port of this one alone: there clients add the nodes up."""
+    _check_names(question)
+    channels = client.front.channels
+    if client.mode == "cluster":
+        return Later(lambda done: done(reply(_totals([channels.survey(pack(question))]))))
+    return Later(lambda done: channels.surveys.ask(pack(question), lambda found: done(reply(_totals(found.values())))))
+
+
+def _totals(answers: Iterable[bytes]) -> dict[bytes, int]:
+    totals: dict[bytes, int] = {}
+    for answer in answers:
+        for pair in unpack(answer):
+            name, count = unpack(pair)
+            totals[name] = totals.get(name, 0) + int(count)
+    return totals
+
+
+def _channels(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+    if len(arguments) > 3:
+        raise wrong_arity(f"pubsub|{text(arguments[1]).lower()}")
+    return _survey(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], sorted)
+
+
+def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+    names = arguments[2:]
+    return _survey(
+        client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals[name])]
+    )
+
+
+def _config_set(client: Client, arguments: list[bytes]) -> object:
+    if len(arguments) != 4 or arguments[2].lower() != b"notify-keyspace-events":
+        raise CommandError(
+            "ERR CONFIG SET changes only notify-keyspace-events; "
+            f"see `raftcache namespace set {client.namespace}` for memory and eviction, `raftcache config` for the rest"
+        )
+    return Later(lambda done: client.front.keyspace.choose(text(arguments[3]), partial(done, "OK")))
+
+
+def _no_keys(arguments: list[bytes]) -> list[bytes]:
+    """Clients route a shard channel by its position, as a key. For us it is none: every node serves it."""
+    return []
+
+
+def _subscription(kind: bytes) -> list[Command]:
+    flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
+    return [
+        Command(
+            text(kind) + verb, arity, flags, positions, find_keys=_no_keys, serve=partial(serve, kind), in_multi="now"
+        )
+        for verb, arity, serve in [("subscribe", -2, _subscribe), ("unsubscribe", -1, _unsubscribe)]
+    ]
+
+
+def _publication(kind: bytes) -> Command:
+    flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
+    run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
+    return Command(text(kind) + "publish", 3, flags, positions, run, find_keys=_no_keys, serve=serve)
+
+
+_FLAGS: Final = "pubsub loading stale"
+
+COMMANDS: Final[list[Command]] = [
+    *_subscription(PLAIN),
+    *_subscription(PATTERN),
+    *_subscription(SHARDED),
+    _publication(PLAIN),
+    _publication(SHARDED),
+    Command("pubsub|channels", -2, _FLAGS, serve=partial(_channels, PLAIN)),
+    Command("pubsub|shardchannels", -2, _FLAGS, serve=partial(_channels, SHARDED)),
+    Command("pubsub|numsub", -2, _FLAGS, serve=partial(_numbers, PLAIN)),
+    Command("pubsub|shardnumsub", -2, _FLAGS, serve=partial(_numbers, SHARDED)),
+    Command("pubsub|numpat", 2, _FLAGS, serve=lambda client, _: _survey(client, [PATTERN, b"*"], len)),
+    Command("config|set", -4, "admin noscript loading stale", serve=_config_set),
+]

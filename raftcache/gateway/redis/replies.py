@@ -1,0 +1,98 @@
+"""Replies: the values that commands return, and their bytes in RESP2 and RESP3.
+
+None  nil          bytes  bulk string      list  array      `CommandError`  error
+int   integer      str    simple string    dict  map        `Encoded`       anything else
+"""
+
+from typing import Final
+
+from raftcache.errors import (
+    DeadlineExpired,
+    PermissionDenied,
+    QuotaExceeded,
+    RaftCacheError,
+    StorageFull,
+    Unauthenticated,
+)
+
+OK: Final = b"+OK\r\n"
+SYNTAX: Final = "ERR syntax error"
+CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+
+_BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
+"""mypyc compiles a format of `%b` alone; `%d` is left to the interpreter."""
+
+
+class CommandError(Exception):
+    """An error reply; its text begins with the prefix. A command raises it before its first change."""
+
+
+class Encoded:
+    """A reply that is bytes already."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+def encode(value: object, protocol: int) -> bytes:
+    """The bytes of a reply. `protocol` is 2 or 3."""
+    if isinstance(value, bytes):
+        size = len(value)
+        return b"%b%b\r\n" % (_BULK_HEADS[size] if size < len(_BULK_HEADS) else b"$%d\r\n" % size, value)
+    if value is None:
+        return b"_\r\n" if protocol == 3 else b"$-1\r\n"
+    if isinstance(value, int):
+        return b":%d\r\n" % value
+    if isinstance(value, str):
+        return OK if value == "OK" else b"+" + _line(value)
+    if isinstance(value, Encoded):
+        return value.data
+    if isinstance(value, list):
+        return array([encode(each, protocol) for each in value])
+    if isinstance(value, dict):
+        parts = [encode(each, protocol) for pair in value.items() for each in pair]
+        return b"%" + b"%d\r\n" % len(value) + b"".join(parts) if protocol == 3 else array(parts)
+    if isinstance(value, RaftCacheError):
+        return b"-" + _line(error_text(value))
+    assert isinstance(value, CommandError), f"{type(value).__name__} is no reply"
+    return b"-" + _line(str(value))
+
+
+def array(replies: list[bytes]) -> bytes:
+    """An array of encoded replies."""
+    return b"*%d\r\n" % len(replies) + b"".join(replies)
+
+
+def verbatim(lines: str, protocol: int) -> object:
+    """Text for people, which RESP3 marks as such."""
+    data = lines.encode()
+    return Encoded(b"=%d\r\ntxt:%b\r\n" % (len(data) + 4, data)) if protocol == 3 else data
+
+
+def is_error(reply: bytes) -> bool:
+    """Whether an encoded reply is an error."""
+    return reply.startswith(b"-")
+
+
+def error_text(error: RaftCacheError) -> str:
+    """One of our errors under the prefix by which clients decide. No client knows UNCERTAIN, so none repeats the command."""
+    if not error.definite:
+        return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
+    if isinstance(error, (QuotaExceeded, StorageFull)):
+        return f"OOM {error.message}"
+    if isinstance(error, Unauthenticated):
+        return f"NOAUTH {error.message}"
+    if isinstance(error, PermissionDenied):
+        return f"NOPERM {error.message}"
+    if error.retryable or isinstance(error, DeadlineExpired):
+        return f"TRYAGAIN the command had no effect: {error.message}"
+    return f"ERR {error.message}"
+
+
+def text(argument: bytes) -> str:
+    """A client's bytes for an error message, cut where Redis cuts them."""
+    return argument[:128].decode("utf-8", "surrogateescape")
+
+
+def _line(line: str) -> bytes:
+    return line.replace("\r", " ").replace("\n", " ").encode("utf-8", "surrogateescape") + b"\r\n"

@@ -1,0 +1,133 @@
+"""Commands that read from whole shards. Each is a generator: it yields what to ask of which shards, is sent the results, and returns
+the reply.
+
+Rules of this file:
+- a round that fails is repeated until its own deadline, so a long command lasts as long as it makes progress;
+- if a namespace turns out to be flushed, the command begins anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
+from raftcache.gateway.redis.courier import ATTEMPT_NS, PAUSE_SECONDS
+from raftcache.gateway.redis.table import Later
+from raftcache.gateway.scan import all_shards
+from raftcache.gateway.translation import failure_of
+from raftcache.ids import ShardId
+from raftcache.kv.operations import Access, Operation
+from raftcache.kv.slots import SHARD_WIDE
+from raftcache.node.api import Reply, Request
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.client import Client
+
+Questions = list[tuple[ShardId, Operation]]
+Rounds = Generator[Questions, list[Reply], object]
+
+
+def in_rounds(client: Client, method: str, begin: Callable[[], Rounds]) -> Later:
+    """The reply of a command that reads the client's database. Raises: `PermissionDenied`."""
+    client.front.gateway.authorizer.authorize(client.connection, method, [Access(b"", None, True, False)])
+    return Later(lambda done: Errand(client, begin, done, client.front.settings.deadline_ms).attempt())
+
+
+def shards_of(client: Client) -> list[ShardId]:
+    """All shards. On the cluster port this node's own: its clients ask each master, and add up. Raises: `Unavailable`."""
+    shards, topology = all_shards(client.front.gateway), client.front.topology
+    if client.mode != "cluster":
+        return shards
+    if not topology.members:
+        raise Unavailable("this node does not know its slots yet")
+    return [shard for shard in shards if shard in topology.own]
+
+
+def may_pass(error: RaftCacheError) -> bool:
+    """Whether another attempt is worth it."""
+    return error.retryable or not error.definite or isinstance(error, (DeadlineExpired, NamespaceNotFound))
+
+
+class Errand:
+    """One such command in progress. `done` gets its reply or error."""
+
+    def __init__(
+        self, client: Client, begin: Callable[[], Rounds], done: Callable[[object], None], patience_ms: int
+    ) -> None:
+        self._client = client
+        self._gateway = client.front.gateway
+        self._begin = begin
+        self._done = done
+        self._patience_ns = patience_ms * NS_PER_MS
+        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._patience_ns
+        self._rounds: Rounds | None = None
+        self._questions: Questions = []
+        self._replies: dict[int, Reply] = {}
+
+    def attempt(self) -> None:
+        """Asks the present round, or the first."""
+        if not self._client.connection.is_open():
+            self._finish(None)
+        elif self._rounds is None:
+            self._advance([])
+        else:
+            self._replies = {}
+            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + ATTEMPT_NS)
+            requests = [
+                Request(number, operation, SHARD_WIDE, deadline_ns, shard)
+                for number, (shard, operation) in enumerate(self._questions)
+            ]
+            self._gateway.node.submit(requests, self)
+
+    def deliver(self, replies: list[Reply]) -> None:
+        """See `ReplySink`."""
+        self._replies.update({reply.token: reply for reply in replies})
+        if len(self._replies) < len(self._questions):
+            return
+        for reply in self._replies.values():
+            if (failure := failure_of(reply)) is not None:
+                self._on_error(failure)
+                return
+        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._patience_ns
+        self._advance([self._replies[number] for number in sorted(self._replies)])
+
+    def _advance(self, replies: list[Reply]) -> None:
+        try:
+            if self._rounds is None:
+                self._client.front.relay.require_level()
+                self._rounds = self._begin()
+                self._questions = next(self._rounds)
+            else:
+                self._questions = self._rounds.send(replies)
+            while not self._questions:
+                self._questions = self._rounds.send([])
+        except StopIteration as end:
+            self._done(end.value)
+        except RaftCacheError as error:
+            self._rounds = None
+            self._on_error(error)
+        else:
+            self.attempt()
+
+    def _on_error(self, error: RaftCacheError) -> None:
+        front = self._client.front
+        if isinstance(error, NamespaceNotFound):
+            self._abandon()
+            error = front.databases.refresh(self._client.namespace)
+        if not may_pass(error):
+            self._finish(error)
+        elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:
+            self._finish(DeadlineExpired(error.message))
+        else:
+            front.loop.call_later(PAUSE_SECONDS, self.attempt)
+
+    def _abandon(self) -> None:
+        if self._rounds is not None:
+            self._rounds.close()
+            self._rounds = None
+
+    def _finish(self, reply: object) -> None:
+        self._abandon()
+        self._done(reply)

@@ -1,0 +1,221 @@
+"""MULTI, EXEC and WATCH.
+
+Rules of this file:
+- EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused;
+- as in Redis, a command that fails inside EXEC undoes nothing;
+- WATCH notes a mark of each key, and EXEC compares it. An absent key has nothing to mark, so its mark is the shard's revision,
+  and the leader looks for the key in the history since then. If that is too short, EXEC aborts;
+- after a WATCH that got no answer from its shard, EXEC aborts: the client may not have waited for the error.
+
+Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both in flight beside the EXEC.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode
+from raftcache.gateway.redis.spread import Call, Spread, slots_of
+from raftcache.gateway.redis.table import ALL_KEYS, Command, Later
+from raftcache.gateway.redis.view import View
+from raftcache.gateway.redis.work import bytes_of
+from raftcache.kv.operations.commit import mark_of
+from raftcache.kv.slots import slot_of
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.client import Client
+
+QUEUED_BYTES_MAX: Final = 64 << 20
+"""As much as one command may have: 200,000 SETs of 100 bytes."""
+
+_OTHER_DATABASE: Final = "ERR the watched keys are in another database"
+
+
+class Transaction:
+    """What a client has watched and queued."""
+
+    def __init__(self) -> None:
+        self.open = False
+        """MULTI was called."""
+        self.queued: list[Call] = []
+        self.refused = False
+        """A command could not be queued."""
+        self.watched: dict[bytes, bytes] = {}
+        """Marks by key, all in `namespace`."""
+        self.namespace = ""
+        self.spoiled = False
+        """A WATCH has failed."""
+        self.held_bytes = 0
+
+    def queue(self, call: Call) -> None:
+        """Raises: `CommandError`."""
+        size = self.held_bytes + bytes_of(call.arguments)
+        if size > QUEUED_BYTES_MAX:
+            raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
+        self.held_bytes = size
+        self.queued.append(call)
+
+
+def mark_calls(keys: list[bytes]) -> list[Call]:
+    """Calls whose replies are the marks of the keys."""
+    return [Call(_WATCH, [b"WATCH", key], [key]) for key in keys]
+
+
+class _Exec:
+    """An EXEC in progress. It runs in phases: commands on keys, then the others. Only a command like SELECT begins a second one."""
+
+    def __init__(self, client: Client, transaction: Transaction, done: Callable[[object], None]) -> None:
+        self._client = client
+        self._done = done
+        self._calls = transaction.queued
+        self._watched = transaction.watched
+        self._held_bytes = transaction.held_bytes
+        self._replies = [b""] * len(self._calls)
+        self._next = 0
+        """The first call of the next phase."""
+        self._others: deque[int] = deque()
+        client.hold(self._held_bytes)
+
+    def proceed(self) -> None:
+        """Goes on until something must be waited for."""
+        while self._others or self._watched or self._next < len(self._calls):
+            if self._others:
+                place = self._others.popleft()
+                self._client.serve(self._calls[place], partial(self._on_served, place))
+                return
+            places = self._next_phase()
+            calls = mark_calls(list(self._watched)) + [self._calls[place] for place in places]
+            if calls:
+                Spread(self._client, calls, partial(self._on_spread, places)).start(list(self._watched.values()))
+                return
+        self._finish(Encoded(array(self._replies)))
+
+    def _next_phase(self) -> list[int]:
+        places = []
+        while self._next < len(self._calls):
+            command = self._calls[self._next].command
+            if command.serve is None:
+                places.append(self._next)
+            else:
+                self._others.append(self._next)
+            self._next += 1
+            if command.in_multi == "between":
+                break
+        return places
+
+    def _on_spread(self, places: list[int], spread: Spread) -> None:
+        marks, replies = list(self._watched.values()), spread.replies()
+        self._watched = {}
+        if spread.failure is not None and not _why_not_atomic(self._calls):
+            self._finish(spread.failure)
+        elif replies[: len(marks)] != marks:
+            self._finish(_aborted(self._client))
+        else:
+            for place, reply in zip(places, replies[len(marks) :], strict=True):
+                self._note(place, reply)
+            self.proceed()
+
+    def _on_served(self, place: int, reply: object) -> None:
+        self._note(place, encode(reply, self._client.protocol))
+        # Not at once: thousands of such commands would overflow the stack.
+        self._client.front.loop.call_soon(self.proceed)
+
+    def _note(self, place: int, reply: bytes) -> None:
+        if self._client.connection.is_open():
+            self._replies[place] = reply
+            self._held_bytes += len(reply)
+            self._client.hold(len(reply))
+
+    def _finish(self, reply: object) -> None:
+        self._client.hold(-self._held_bytes)
+        self._done(reply)
+
+
+def _why_not_atomic(calls: list[Call]) -> str:
+    if len(slots_of(calls)) > 1:
+        return CROSSSLOT
+    for call in calls[:-1]:
+        if call.command.in_multi == "between":
+            return f"ERR '{call.command.name}' cannot be part of an atomic transaction"
+    return ""
+
+
+def _aborted(client: Client) -> object:
+    return None if client.protocol == 3 else Encoded(b"*-1\r\n")
+
+
+def _multi(client: Client, arguments: list[bytes]) -> object:
+    if client.transaction.open:
+        raise CommandError("ERR MULTI calls can not be nested")
+    client.transaction.open = True
+    return "OK"
+
+
+def _exec(client: Client, arguments: list[bytes]) -> object:
+    transaction = client.transaction
+    if not transaction.open:
+        raise CommandError("ERR EXEC without MULTI")
+    client.transaction = Transaction()
+    if transaction.refused:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    if transaction.spoiled:
+        return _aborted(client)
+    if transaction.watched and transaction.namespace != client.namespace:
+        raise CommandError(_OTHER_DATABASE)
+    if transaction.watched or client.strict:
+        if reason := _why_not_atomic(mark_calls(list(transaction.watched)) + transaction.queued):
+            raise CommandError(reason)
+    return Later(lambda done: _Exec(client, transaction, done).proceed())
+
+
+def _discard(client: Client, arguments: list[bytes]) -> object:
+    if not client.transaction.open:
+        raise CommandError("ERR DISCARD without MULTI")
+    return _unwatch(client, arguments)
+
+
+def _unwatch(client: Client, arguments: list[bytes]) -> object:
+    client.transaction = Transaction()
+    return "OK"
+
+
+def _watch(client: Client, arguments: list[bytes]) -> object:
+    transaction, keys = client.transaction, arguments[1:]
+    if transaction.open:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    if transaction.watched and transaction.namespace != client.namespace:
+        raise CommandError(_OTHER_DATABASE)
+    if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
+        raise CommandError(CROSSSLOT)
+
+    def note(done: Callable[[object], None], spread: Spread) -> None:
+        if spread.failure is None:
+            transaction.namespace = client.namespace
+            transaction.held_bytes += 3 * bytes_of(keys)  # with marks and their table
+            for key, mark in zip(keys, spread.replies(), strict=True):
+                transaction.watched.setdefault(key, mark)
+        else:
+            transaction.spoiled = True
+        done(spread.failure or "OK")
+
+    return Later(lambda done: Spread(client, mark_calls(keys), partial(note, done)).start())
+
+
+def _mark(view: View, arguments: list[bytes]) -> object:
+    entry = view.stored(arguments[1])
+    return view.revision if entry is None else mark_of(entry)
+
+
+_FLAGS: Final = "noscript loading stale fast"
+_WATCH: Final = Command("watch", -2, _FLAGS, ALL_KEYS, _mark, serve=_watch, in_multi="now")
+
+COMMANDS: Final[list[Command]] = [
+    Command("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
+    Command("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
+    Command("discard", 1, _FLAGS, serve=_discard, in_multi="now"),
+    Command("unwatch", 1, _FLAGS, serve=_unwatch),
+    _WATCH,
+]

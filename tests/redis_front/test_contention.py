@@ -1,0 +1,63 @@
+"""Transactions against plain writes that never pause."""
+
+import pytest
+
+from raftcache.gateway.redis import executor
+from raftcache.kv.operations import Commit
+from raftcache.kv.slots import slot_of
+from raftcache.node.api import Hold, OneReply, Request
+from tests.redis_front.fronts import Fronts, Wire
+
+WRITES_MAX = 100
+
+
+def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> None:
+    """Answers each reply with the next command, until `other` has the replies of its EXEC."""
+
+    def again(_: bytes) -> None:
+        if b"*" not in other.received and len(sent) < WRITES_MAX:
+            sent.append(command)
+            writer.send(command)
+
+    writer.write = again
+    again(b"")
+
+
+def race(command: str) -> tuple[int, object]:
+    """The plain writes until a transaction got through, and the key's value."""
+    fronts, sent = Fronts(), []
+    wire = fronts.connect()
+    wire.call("SET n 0")
+    for node in [*fronts.nodes] * 2:
+        keep_writing(fronts.connect(node), command, wire, sent)
+    assert 2 == len(wire.pipeline("MULTI", "GET n", "INCRBY n 1000", "EXEC")[-1])
+    return len(sent), wire.call("GET n")
+
+
+@pytest.mark.parametrize("command", ["INCR n", "SET n 5"])
+def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
+    """The writes that waited for it are not lost."""
+    count, value = race(command)
+    assert count < WRITES_MAX
+    assert (b"%d" % (1000 + count) if command == "INCR n" else b"5") == value
+
+
+@pytest.mark.skipif(not executor.__file__.endswith(".py"), reason="compiled constants cannot be replaced")
+def test_without_holds_it_starves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The canary: the race is one that a transaction loses."""
+    monkeypatch.setattr(executor, "HOLD_NS", 0)
+    assert WRITES_MAX == race("INCR n")[0]
+
+
+def test_a_hold_that_nobody_ends_runs_out() -> None:
+    """Until then it stops writes to its slot, but no read, and no write that comes before them."""
+    fronts = Fronts()
+    wire, leader, slot = fronts.connect(), next(node for node in fronts.nodes if node.leads()), slot_of(b"n")
+    wire.call("SET n 0")
+    ends_ns = leader.clock.monotonic_ns() + executor.HOLD_NS
+    request = Request(None, Commit(slot, [], []), slot, ends_ns, here_only=True, hold=Hold({b"n"}, ends_ns))
+    leader.host.submit([request], OneReply(lambda _: None))
+    assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
+    assert leader.clock.monotonic_ns() < ends_ns
+    assert 1 == wire.call("INCR n")
+    assert leader.clock.monotonic_ns() >= ends_ns

@@ -1,0 +1,117 @@
+"""The same commands go to a real Redis and to the front; the replies must be the same bytes."""
+
+import random
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+from redis import Redis
+
+from raftcache.gateway.redis.patterns import Pattern
+from tests.redis_front.fronts import Fronts, packed
+from tests.support.cluster import wait_until
+from tests.support.ports import free_port
+
+# K: any key; T: one of those that share a slot; V: a value; N: a number; S: a time, long or invalid; O and F: options.
+FORMS = (
+    "GET K,get K,SET K V,SET K V O,set K V O O,SET K V EX S O,SET K V O PX S,SET K V EXAT 1,SETNX K V,SETEX K S V,"
+    "PSETEX K S V,GETSET K V,GETDEL K,GETEX K,GETEX K O,GETEX K EX S,MGET K,MGET K K K,MSET K V K V,MSETNX T V T V,"
+    "INCR K,decr K,INCRBY K V,DECRBY K V,APPEND K V,STRLEN K,GETRANGE K N N,SETRANGE K N V,DEL K,UNLINK K K,EXISTS K,"
+    "EXISTS K K,TOUCH K K,TYPE K,EXPIRE K S,PEXPIRE K S,EXPIRE K S F,EXPIRE K 0 GT F,EXPIRE K 0 LT,EXPIREAT K 4000000000,"
+    "PEXPIREAT K N,PERSIST K,PERSIST K,RENAME T T,RENAMENX T T,COPY T T,COPY T T REPLACE,INCRBYFLOAT f N,INCRBYFLOAT f 0.25,"
+    "SELECT N,FLUSHDB,FLUSHALL ASYNC,FLUSHDB O,KEYS K,KEYS *[^a-z2],SCAN 0 MATCH K COUNT 99,SCAN x,SCAN 0 COUNT 0,SCAN 0 O,"
+    "TTL f,PTTL none,EXPIRETIME f,PING,ECHO V,GET,NOSUCH K,CLIENT NOSUCH,CLIENT GETNAME,AUTH V,AUTH V V,AUTH default V,HELLO 4"
+)
+CHOICES = {
+    "K": ["a", "b", "{t}1", "{t}2"],
+    "T": ["{t}1", "{t}2"],
+    "V": ["", "1", "7", "-3", "01", "text", str(2**63 - 1), str(-(2**63))],
+    "N": ["0", "1", "3", "-1", "-2", "-50", "x"],
+    "S": ["90000000", "90000000", "0", "-1", "x", str(2**63 - 1)],
+    "O": ["NX", "xx", "GET", "KEEPTTL", "PERSIST", "EX"],
+    "F": ["NX", "XX", "no"],
+}
+
+
+@pytest.fixture
+def redis() -> Iterator[socket.socket]:
+    if not shutil.which("redis-server") or b" v=7.0." not in subprocess.check_output(["redis-server", "--version"]):
+        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.0 is not installed")
+    port = free_port()
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:
+        try:
+            wait_until(lambda: connection.connect_ex(("127.0.0.1", port)) == 0, "Redis to listen")
+            yield connection
+        finally:
+            server.kill()
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
+def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
+    """Alone a command takes its shortcut; in a pipeline or MULTI mostly its definition."""
+    draw, wire = random.Random(protocol), Fronts(shards=2).connect()
+
+    def both(*commands: object) -> tuple[bytes, bytes]:
+        redis.sendall(packed(*commands, "ECHO end"))
+        expected = b""
+        while not expected.endswith(b"end\r\n"):
+            expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
+        wire.received.clear()
+        wire.pipeline(*commands, "ECHO end")
+        return expected, bytes(wire.received)
+
+    both(f"HELLO {protocol}")
+    for _ in range(groups):
+        forms = draw.choices(FORMS.split(","), k=draw.choice([1, 1, 10]))
+        commands = [[draw.choice(CHOICES.get(word, [word])).encode() for word in form.split()] for form in forms]
+        if draw.random() < 0.3:
+            commands = ["MULTI", *commands, draw.choice(["EXEC", "EXEC", "EXEC", "DISCARD"])]
+        expected, actual = both(*commands)
+        assert expected == actual, commands
+
+
+def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
+    """Also malformed ones; and many stars take no time."""
+    draw, letters = random.Random(0), b"aab-^]\\[*?*\n"
+    names = {bytes(draw.choices(letters, k=draw.randint(1, 3))) for _ in range(300)}
+    with Redis(*redis.getpeername(), socket_timeout=None) as real:
+        real.mset(dict.fromkeys(names, 1))
+        for _ in range(1000):
+            glob = bytes(draw.choices(letters + b"[", k=draw.randint(0, 6)))
+            assert set(real.keys(glob)) == set(filter(Pattern(glob).matches, names)), glob
+    assert not Pattern(b"a*" * 100 + b"b").matches(b"a" * 400)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int) -> None:
+    """Confirmations, what a subscriber may send, and the messages of a second connection."""
+    fronts = Fronts()
+    wire = fronts.connect(fronts.nodes[3])
+    before = (
+        "UNSUBSCRIBE,SUBSCRIBE a b a,PSUBSCRIBE [a-c]*,SSUBSCRIBE a,GET k,PING,CLIENT GETNAME,UNSUBSCRIBE b x,"
+        "PUBSUB NUMSUB a x a,PUBSUB NUMSUB,PUBSUB NUMPAT,PUBSUB CHANNELS ?,PUBSUB SHARDCHANNELS,PUBSUB SHARDNUMSUB a"
+    )
+    published = ["PUBLISH a 1", "SPUBLISH a 2", "PUBLISH bb 3"]
+
+    def both(commands: str) -> tuple[bytes, bytes]:
+        redis.sendall(packed(*commands.split(","), "PING end"))
+        expected = b""
+        while not expected.endswith(b"end\r\n"):
+            expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
+        wire.send(*commands.split(","), "PING end")
+        fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        actual, wire.received = bytes(wire.received), bytearray()
+        return expected, actual
+
+    both(f"HELLO {protocol}")
+    expected, actual = both(before)
+    assert expected == actual
+    with socket.create_connection(redis.getpeername()) as other, other.makefile() as counts:
+        other.sendall(packed(*published))
+        assert [int(counts.readline()[1:]) for _ in published] == fronts.connect(fronts.nodes[1]).pipeline(*published)
+    expected, actual = both("UNSUBSCRIBE,PUNSUBSCRIBE,GET k,SUNSUBSCRIBE,GET k,SUBSCRIBE a,RESET,PUBLISH a 4,READONLY")
+    assert expected == actual

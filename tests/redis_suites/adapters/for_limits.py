@@ -1,0 +1,13 @@
+"""In place of the fixtures of limits, which start Redis in Docker."""
+
+from collections.abc import Iterator
+
+import pytest
+import redis
+
+
+@pytest.fixture
+def redis_basic() -> Iterator[redis.Redis]:
+    with redis.Redis() as client:
+        client.flushall()
+        yield client
