@@ -152,7 +152,7 @@ class Course:
     def note(self, failure: CallFailure) -> bool:
         """Remembers where not to go. Returns whether another node can be asked at once."""
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
-        self._causes[endpoint] = failure.error
+        self._causes[endpoint] = self._cause_of(failure)
         if failure.unreachable or (failure.timed_out and self.seconds >= SILENT_SECONDS):
             return routes.on_unreachable(endpoint, self._core.clock.monotonic_ns())
         if reason == NotLeader.reason or reason == Unavailable.reason:
@@ -189,7 +189,7 @@ class Course:
                 "none of the endpoints leads to this client's cluster any more; for another cluster make another client"
             )
             return self.marked(IdentityMismatch(f"{advice}: {self._told(failure.error)}"))
-        return self.exceeded(failure.error)
+        return self.exceeded(self._cause_of(failure))
 
     def exceeded(self, cause: RaftCacheError | None) -> RaftCacheError:
         """The time is over, without effect."""
@@ -217,6 +217,12 @@ class Course:
         error.attempts = self.attempts
         error.elapsed = (self._core.clock.monotonic_ns() - self._start_ns) / NS_PER_SECOND
         return error
+
+    def _cause_of(self, failure: CallFailure) -> RaftCacheError:
+        """An attempt that had too little time to connect says less than the one before it."""
+        if failure.timed_out and failure.definite and self.seconds < SILENT_SECONDS:
+            return self._causes.get(self.endpoint, failure.error)
+        return failure.error
 
     def _told(self, cause: RaftCacheError) -> str:
         """What went wrong, by endpoint."""

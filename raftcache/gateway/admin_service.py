@@ -13,11 +13,15 @@ from google.protobuf.message import Message
 from raftcache.admin.v1 import admin_pb2
 from raftcache.edge.handlers import AwaitedMethod, Call, Refusal
 from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.gateway.backup_service import BackupService
+from raftcache.gateway.diagnosis_service import DiagnosisService, finding_message
 from raftcache.gateway.errors import refusal_of
 from raftcache.gateway.gateway import Gateway, parse
 from raftcache.gateway.namespace_service import NamespaceService
+from raftcache.gateway.op_service import OpService, op_id_of, op_message
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.api import Administration, ClusterInfo, ShardInfo
+from raftcache.node.ops import Origin, Replicas
 
 SERVICE = "raftcache.admin.v1.AdminService"
 
@@ -63,15 +67,25 @@ class AdminService:
 
     def methods(self) -> dict[str, AwaitedMethod]:
         """All methods by their full names."""
+        diagnosis = DiagnosisService(self._administration)
         gateway, namespaces = self._gateway, NamespaceService(self._administration)
+        backups, ops = BackupService(self._administration), OpService(self._administration)
         return {
             f"/{SERVICE}/GetCluster": _Method(gateway, admin_pb2.GetClusterRequest.FromString, self._get_cluster),
+            f"/{SERVICE}/ListEvents": _Method(gateway, admin_pb2.ListEventsRequest.FromString, diagnosis.events),
+            f"/{SERVICE}/ExamineNode": _Method(gateway, admin_pb2.ExamineNodeRequest.FromString, diagnosis.examine),
             f"/{SERVICE}/Init": _Method(gateway, admin_pb2.InitRequest.FromString, self._init),
             f"/{SERVICE}/JoinNode": _Method(gateway, admin_pb2.JoinNodeRequest.FromString, self._join_node),
+            f"/{SERVICE}/ReplaceNode": _Method(gateway, admin_pb2.ReplaceNodeRequest.FromString, self._replace_node),
             f"/{SERVICE}/RemoveNode": _Method(gateway, admin_pb2.RemoveNodeRequest.FromString, self._remove_node),
             f"/{SERVICE}/ChangeReplicas": _Method(
                 gateway, admin_pb2.ChangeReplicasRequest.FromString, self._change_replicas
             ),
+            f"/{SERVICE}/ChangeNodes": _Method(gateway, admin_pb2.ChangeNodesRequest.FromString, ops.change_nodes),
+            f"/{SERVICE}/ListOps": _Method(gateway, admin_pb2.ListOpsRequest.FromString, ops.listed),
+            f"/{SERVICE}/GetOp": _Method(gateway, admin_pb2.GetOpRequest.FromString, ops.get),
+            f"/{SERVICE}/RecordRoll": _Method(gateway, admin_pb2.RecordRollRequest.FromString, ops.record_roll),
+            f"/{SERVICE}/CancelOp": _Method(gateway, admin_pb2.CancelOpRequest.FromString, ops.cancel),
             f"/{SERVICE}/TransferLeader": _Method(
                 gateway, admin_pb2.TransferLeaderRequest.FromString, self._transfer_leader
             ),
@@ -92,6 +106,16 @@ class AdminService:
             f"/{SERVICE}/ListNamespaces": _Method(
                 gateway, admin_pb2.ListNamespacesRequest.FromString, namespaces.describe
             ),
+            f"/{SERVICE}/CopyShard": _Method(gateway, admin_pb2.CopyShardRequest.FromString, backups.copy),
+            f"/{SERVICE}/ReadCopy": _Method(gateway, admin_pb2.ReadCopyRequest.FromString, backups.read),
+            f"/{SERVICE}/ReleaseCopy": _Method(gateway, admin_pb2.ReleaseCopyRequest.FromString, backups.release),
+            f"/{SERVICE}/BeginRestore": _Method(
+                gateway, admin_pb2.BeginRestoreRequest.FromString, backups.begin_restore
+            ),
+            f"/{SERVICE}/RestoreKeys": _Method(gateway, admin_pb2.RestoreKeysRequest.FromString, backups.restore),
+            f"/{SERVICE}/FinishRestore": _Method(
+                gateway, admin_pb2.FinishRestoreRequest.FromString, backups.finish_restore
+            ),
         }
 
     async def _get_cluster(self, _: admin_pb2.GetClusterRequest) -> admin_pb2.GetClusterResponse:
@@ -110,6 +134,14 @@ class AdminService:
     async def _join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
         return admin_pb2.JoinNodeResponse(node=await self._administration.node_join(request.peer_address))
 
+    async def _replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
+        origin = Origin(reason=request.reason, key=request.key)
+        filed = await self._administration.node_replace(
+            [NodeId(node) for node in request.nodes], request.peer_address, origin, dry_run=request.dry_run
+        )
+        ops = [each.op.id for each in filed if each.op is not None]
+        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in filed), ops=ops)
+
     async def _remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
         description = await self._administration.node_remove(NodeId(request.node), dry_run=request.dry_run)
         return admin_pb2.RemoveNodeResponse(description=description)
@@ -125,10 +157,10 @@ class AdminService:
             raise InvalidRequest(
                 "a move needs a target_node, and nothing else has one", metadata={"field": "target_node"}
             )
-        description = await self._administration.change_replicas(
-            ShardId(request.shard), action=action, node=NodeId(request.node), target=target, dry_run=request.dry_run
-        )
-        return admin_pb2.ChangeReplicasResponse(description=description)
+        goal = Replicas(ShardId(request.shard), action, NodeId(request.node), target)
+        origin = Origin(reason=request.reason, key=request.key)
+        filed = await self._administration.change_replicas(goal, origin, dry_run=request.dry_run)
+        return admin_pb2.ChangeReplicasResponse(description=filed.description, op=op_id_of(filed))
 
     async def _transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         target = NodeId(request.target_node) if request.HasField("target_node") else None
@@ -157,10 +189,12 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
     response = admin_pb2.GetClusterResponse(
         cluster=info.cluster,
         epoch=info.epoch,
+        ops=[op_message(op) for op in info.ops],
         failure_tolerance=info.failure_tolerance,
         healthy=info.healthy,
         problems=info.problems,
         notices=info.notices,
+        findings=[finding_message(finding) for finding in info.findings],
         feature_level=info.feature_level,
         settings=info.settings,
     )
@@ -171,9 +205,14 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
             peer_address=node.peer_address,
             client_address=node.client_address,
             admin_address=node.admin_address,
+            zone=node.labels.get("zone", ""),
+            rack=node.labels.get("rack", ""),
+            host=node.labels.get("host", ""),
+            state=node.state,
             alive=node.alive,
             version=node.version,
             build=node.build,
+            started_ms=node.started_ms,
             replicas=node.replicas,
             leaders=node.leaders,
             catalog_voter=node.catalog_voter,

@@ -58,13 +58,13 @@ def delete_range(gateway: Gateway, call: Call) -> Rounds:
 
     if not request.token:
         replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))
-        looks = {shard: _page_of(replies[shard]) for shard in sorted(replies)}
+        looks = {shard: page_of(replies[shard]) for shard in sorted(replies)}
         return _step_done(0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b"")
 
     shards, place = _decode_token(request.token)
     shard, as_of = client_shard(gateway, shards[0][0]), shards[0][1]
     replies = yield {shard: replace(scan, lo=max(place, scan.lo))}
-    page, deleted = _page_of(replies[shard]), 0
+    page, deleted = page_of(replies[shard]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
     if keys:
         replies = yield {shard: DeleteMany(keys, as_of, scan.namespace)}
@@ -75,14 +75,20 @@ def delete_range(gateway: Gateway, call: Call) -> Rounds:
 
 
 def random_key(gateway: Gateway, call: Call) -> Rounds:
-    """Each shard picks a key; one shard is drawn, weighted by its number of keys. Raises: as `delete_range`."""
+    """Any key of the namespace. Raises: as `delete_range`."""
     request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
     random = Random(gateway.clock.monotonic_ns())
     pick = PickKey(random.getrandbits(64), gateway.routes.namespace(request.namespace))
     pick.check(gateway.kv_limits)
     gateway.authorize(call.peer, call.method, pick)
-    replies = yield dict.fromkeys(all_shards(gateway), pick)
-    picks = {shard: _page_of(reply) for shard, reply in replies.items() if _page_of(reply).count}
+    key = yield from draw_key(all_shards(gateway), pick, random)
+    return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
+
+
+def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
+    """Each shard picks a key; one shard is drawn, weighted by its number of keys. Empty if there is no key."""
+    replies = yield dict.fromkeys(shards, pick)
+    picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
         # Where the key is expired the next live one stands in for it, and after the last comes the first.
@@ -90,11 +96,11 @@ def random_key(gateway: Gateway, call: Call) -> Rounds:
             more = True
             while more:
                 replies = yield {shard: Scan(place, limit=1, keys_only=True, namespace=pick.namespace)}
-                page = _page_of(replies[shard])
+                page = page_of(replies[shard])
                 if page.entries:
-                    return kv_pb2.RandomKeyResponse(key=page.entries[0].key).SerializeToString()
+                    return page.entries[0].key
                 more, place = page.more, page.next_key
-    return kv_pb2.RandomKeyResponse().SerializeToString()
+    return b""
 
 
 class RoundsCall:
@@ -143,7 +149,8 @@ class RoundsCall:
         self._gateway.node.submit(requests, self)
 
 
-def _page_of(reply: Reply) -> ScanResult:
+def page_of(reply: Reply) -> ScanResult:
+    """The result of a read of a range that has not failed."""
     result = reply.result
     assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
     return result

@@ -14,7 +14,7 @@ PATIENCE_SECONDS = 60.0
 """Timeout of calls that are expected to succeed: the machine may be busy."""
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three node processes with four shards. A test that kills a node starts it again."""
     with running(tmp_path_factory.mktemp("cluster"), shards=SHARDS) as found:

@@ -318,7 +318,8 @@ def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, tra
                 rc.put(name, b"w", timeout=1e-9)
     with Client("127.0.0.1:1", timeout=0.3, transport=transport) as nobody:
         for call in (lambda: nobody.put("k", b"v"), lambda: nobody.get("k"), nobody.ping):
-            with pytest.raises(DeadlineExceeded, match="cannot connect"):
+            # On a busy machine even the first attempt may not be refused in time.
+            with pytest.raises(DeadlineExceeded, match=r"(cannot connect|no connection in time): 127\.0\.0\.1:1"):
                 call()
 
 

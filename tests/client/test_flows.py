@@ -5,7 +5,7 @@ import pytest
 from raftcache.client import calls, flows, ops
 from raftcache.client.course import ATTEMPT_SECONDS_MAX, PAUSE_SECONDS_MAX, Verdict, judge
 from raftcache.client.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
-from raftcache.client.failure import CallFailure, failure_of_detail, never_sent
+from raftcache.client.failure import CallFailure, failure_of_detail, never_sent, overdue
 from raftcache.client.results import Entry, PutResult
 from raftcache.client.sessions import WINDOW, Ticket
 from raftcache.client.steps import ClientCall
@@ -298,6 +298,16 @@ def test_addresses_that_lead_nowhere_from_here_are_given_up() -> None:
     assert ("a:1", 1) == (first, len(set(others)))
     assert others[0] in ("x:1", "y:1")
     assert script.calls[0].hurried
+
+
+def test_attempts_without_time_to_connect_do_not_hide_the_cause() -> None:
+    """The last attempt of a call gets whatever is left of its timeout."""
+    script = Scripted()
+    first = {endpoint: never_sent(endpoint, "refused") for endpoint in ("a:1", "b:1", "c:1")}
+    script.table = lambda call: first.pop(call.endpoint, overdue(call.endpoint, sent=False))
+    with pytest.raises(DeadlineExceeded) as raised:
+        get(script, timeout=0.9)
+    assert 3 == str(raised.value).count("refused")
 
 
 def test_each_endpoint_says_why_it_failed() -> None:

@@ -770,7 +770,7 @@ async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.Mon
             clock=SystemClock(), routes=SimpleNamespace(cluster=""), options=SimpleNamespace(namespace="")
         )
         driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)
-        async with AsyncPipeline(driver, 0.02, 10) as pipeline:
+        async with AsyncPipeline(driver, 0.5, 10) as pipeline:
             future = await pipeline.put("k", b"v")
         assert isinstance(future.exception(), AmbiguousResult)
         await until(lambda: pair.node.peers[0].resets)

@@ -17,9 +17,20 @@ from raftcache.kv.limits import KvLimits
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import Command, Failure, PutMany, Result
 from raftcache.kv.slots import SLOT_COUNT
-from raftcache.node.api import ClusterInfo, Consistency, NodeInfo, ReplicaInfo, Reply, ReplySink, Request, ShardInfo
+from raftcache.node.api import (
+    ClusterInfo,
+    Consistency,
+    Filed,
+    NodeInfo,
+    ReplicaInfo,
+    Reply,
+    ReplySink,
+    Request,
+    ShardInfo,
+)
 from raftcache.node.directory import split_slots
 from raftcache.node.namespace_list import first_namespaces
+from raftcache.node.ops import Origin, Replicas
 from raftcache.node.results import deal_out
 from raftcache.node.watches import Watches
 from tests.simulation.clock import ManualClock
@@ -237,15 +248,19 @@ class MemoryAdministration:
         self._ask("node_join", peer_address)
         return OTHER_NODE
 
+    async def node_replace(
+        self, nodes: list[NodeId], peer_address: str, origin: Origin, *, dry_run: bool = False
+    ) -> list[Filed]:
+        self._ask("node_replace", nodes, peer_address, origin, dry_run)
+        return [Filed("replaced")]
+
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
         self._ask("node_remove", node, dry_run)
         return "removed"
 
-    async def change_replicas(
-        self, shard: ShardId, *, action: str, node: NodeId, target: NodeId | None = None, dry_run: bool = False
-    ) -> str:
-        self._ask("change_replicas", shard, action, node, target, dry_run)
-        return "changed"
+    async def change_replicas(self, goal: Replicas, origin: Origin, *, dry_run: bool = False) -> Filed:
+        self._ask("change_replicas", goal, origin, dry_run)
+        return Filed("changed")
 
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str:
         self._ask("transfer_leader", shard, target)

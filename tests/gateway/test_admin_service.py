@@ -8,6 +8,7 @@ from raftcache.edge.handlers import NO_DEADLINE, Call, Refusal
 from raftcache.errors import PreconditionFailed
 from raftcache.gateway.admin_service import AdminService
 from raftcache.ids import NodeId, ShardId
+from raftcache.node.ops import Origin, Replicas
 from tests.gateway.memory_node import CLUSTER, OTHER_NODE, THIS_NODE, MemoryAdministration, MemoryNode, NobodyPeer
 from tests.gateway.test_errors import details_of
 
@@ -43,16 +44,21 @@ async def test_the_cluster_is_described() -> None:
     [
         ("Init", admin_pb2.InitRequest(peer_addresses=["a:1", "b:1"], shards=4), ("init", ["a:1", "b:1"], 4)),
         ("JoinNode", admin_pb2.JoinNodeRequest(peer_address="c:1"), ("node_join", "c:1")),
+        (
+            "ReplaceNode",
+            admin_pb2.ReplaceNodeRequest(nodes=[22], peer_address="a:1", key="k", reason="r"),
+            ("node_replace", [NodeId(22)], "a:1", Origin(key="k", reason="r"), False),
+        ),
         ("RemoveNode", admin_pb2.RemoveNodeRequest(node=22, dry_run=True), ("node_remove", NodeId(22), True)),
         (
             "ChangeReplicas",
             admin_pb2.ChangeReplicasRequest(shard=2, action=admin_pb2.REPLICA_ACTION_MOVE, node=11, target_node=22),
-            ("change_replicas", ShardId(2), "move", THIS_NODE, OTHER_NODE, False),
+            ("change_replicas", Replicas(ShardId(2), "move", THIS_NODE, OTHER_NODE), Origin(), False),
         ),
         (
             "ChangeReplicas",
             admin_pb2.ChangeReplicasRequest(shard=2, action=admin_pb2.REPLICA_ACTION_ADD, node=11, dry_run=True),
-            ("change_replicas", ShardId(2), "add", THIS_NODE, None, True),
+            ("change_replicas", Replicas(ShardId(2), "add", THIS_NODE), Origin(), True),
         ),
         ("TransferLeader", admin_pb2.TransferLeaderRequest(shard=3), ("transfer_leader", ShardId(3), None)),
         (

@@ -54,6 +54,66 @@ REPLICA_ACTION_PROMOTE: ReplicaAction.ValueType  # 4
 """Make the learner on `node` a voter."""
 Global___ReplicaAction: _TypeAlias = ReplicaAction  # noqa: Y015
 
+class _NodeAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _NodeActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NODE_ACTION_UNSPECIFIED: _NodeAction.ValueType  # 0
+    """Refused."""
+    NODE_ACTION_DRAIN: _NodeAction.ValueType  # 1
+    """They hand their leaderships over, and get no more replicas."""
+    NODE_ACTION_UNDRAIN: _NodeAction.ValueType  # 2
+    """They are active again."""
+    NODE_ACTION_DECOMMISSION: _NodeAction.ValueType  # 3
+    """Their replicas move to other nodes, then they leave the cluster."""
+    NODE_ACTION_LABEL: _NodeAction.ValueType  # 4
+    """They get `labels`."""
+
+class NodeAction(_NodeAction, metaclass=_NodeActionEnumTypeWrapper):
+    """What to do with nodes."""
+
+NODE_ACTION_UNSPECIFIED: NodeAction.ValueType  # 0
+"""Refused."""
+NODE_ACTION_DRAIN: NodeAction.ValueType  # 1
+"""They hand their leaderships over, and get no more replicas."""
+NODE_ACTION_UNDRAIN: NodeAction.ValueType  # 2
+"""They are active again."""
+NODE_ACTION_DECOMMISSION: NodeAction.ValueType  # 3
+"""Their replicas move to other nodes, then they leave the cluster."""
+NODE_ACTION_LABEL: NodeAction.ValueType  # 4
+"""They get `labels`."""
+Global___NodeAction: _TypeAlias = NodeAction  # noqa: Y015
+
+class _RollState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RollStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RollState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROLL_STATE_UNSPECIFIED: _RollState.ValueType  # 0
+    """Refused."""
+    ROLL_STATE_RUNNING: _RollState.ValueType  # 1
+    """It goes on."""
+    ROLL_STATE_PAUSED: _RollState.ValueType  # 2
+    """It stops; another command may continue."""
+    ROLL_STATE_FINISHED: _RollState.ValueType  # 3
+    """All hosts have restarted."""
+
+class RollState(_RollState, metaclass=_RollStateEnumTypeWrapper):
+    """What the command that drives a rolling restart or upgrade does."""
+
+ROLL_STATE_UNSPECIFIED: RollState.ValueType  # 0
+"""Refused."""
+ROLL_STATE_RUNNING: RollState.ValueType  # 1
+"""It goes on."""
+ROLL_STATE_PAUSED: RollState.ValueType  # 2
+"""It stops; another command may continue."""
+ROLL_STATE_FINISHED: RollState.ValueType  # 3
+"""All hosts have restarted."""
+Global___RollState: _TypeAlias = RollState  # noqa: Y015
+
 class _Eviction:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -133,10 +193,12 @@ class GetClusterResponse(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    OPS_FIELD_NUMBER: _builtins.int
     FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
@@ -158,12 +220,20 @@ class GetClusterResponse(_message.Message):
         """All shards."""
 
     @_builtins.property
+    def ops(self) -> _containers.RepeatedCompositeFieldContainer[Global___Op]:
+        """The open ops."""
+
+    @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What needs attention, in words."""
 
     @_builtins.property
     def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What will need attention soon, such as an expiring certificate. The cluster still counts as healthy."""
+
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """`problems` and `notices` with times and advice. Empty if the answering node is older than 0.3.0."""
 
     @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -176,20 +246,280 @@ class GetClusterResponse(_message.Message):
         epoch: _builtins.int = ...,
         nodes: _abc.Iterable[Global___Node] | None = ...,
         shards: _abc.Iterable[Global___Shard] | None = ...,
+        ops: _abc.Iterable[Global___Op] | None = ...,
         failure_tolerance: _builtins.int = ...,
         healthy: _builtins.bool = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         notices: _abc.Iterable[_builtins.str] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
         feature_level: _builtins.int = ...,
         settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "healthy", b"healthy", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "nodes", b"nodes", "notices", b"notices", "ops", b"ops", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetClusterResponse: _TypeAlias = GetClusterResponse  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """One thing that is wrong, or will be."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """Its kind, such as `node_down`. Codes are added, never renamed."""
+    severity: _builtins.str
+    """`problem` or `notice`."""
+    text: _builtins.str
+    """What is wrong, in words."""
+    advice: _builtins.str
+    """What to do; empty if the text says it."""
+    since_ms: _builtins.int
+    """When a node that still runs first saw it, in milliseconds since 1970; 0 = unknown."""
+    node: _builtins.int
+    """The node that it concerns; 0 = none."""
+    shard: _builtins.int
+    """The shard that it concerns."""
+    def __init__(
+        self,
+        *,
+        code: _builtins.str = ...,
+        severity: _builtins.str = ...,
+        text: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+        node: _builtins.int = ...,
+        shard: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "advice", b"advice", "code", b"code", "node", b"node", "severity", b"severity", "shard", b"shard", "since_ms", b"since_ms", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
+    _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
+
+@_typing.final
+class ListEventsRequest(_message.Message):
+    """Asks for the newest events that meet all given conditions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    since_ms: _builtins.int
+    """From this time on, in milliseconds since 1970."""
+    level: _builtins.str
+    """At least this severe: `info`, `warning` or `error`."""
+    node: _builtins.str
+    """Reported by the node with this name or id."""
+    shard: _builtins.int
+    """Of this shard."""
+    limit: _builtins.int
+    """How many; 0 = 100, at most 5,000."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With one of these names; at most 100."""
+
+    def __init__(
+        self,
+        *,
+        since_ms: _builtins.int = ...,
+        level: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        node: _builtins.str = ...,
+        shard: _builtins.int | None = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "level", b"level", "limit", b"limit", "names", b"names", "node", b"node", "shard", b"shard", "since_ms", b"since_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
+    _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
+
+Global___ListEventsRequest: _TypeAlias = ListEventsRequest  # noqa: Y015
+
+@_typing.final
+class ListEventsResponse(_message.Message):
+    """The events."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENTS_FIELD_NUMBER: _builtins.int
+    SILENT_NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterEvent]:
+        """Oldest first."""
+
+    @_builtins.property
+    def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Nodes that were asked in vain. Their last events may be missing."""
+
+    def __init__(
+        self,
+        *,
+        events: _abc.Iterable[Global___ClusterEvent] | None = ...,
+        silent_nodes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "silent_nodes", b"silent_nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListEventsResponse: _TypeAlias = ListEventsResponse  # noqa: Y015
+
+@_typing.final
+class ClusterEvent(_message.Message):
+    """One event, or several of one name that came within a second."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_NAME_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Unique in the cluster."""
+    time_ms: _builtins.int
+    """By the clock of its node, in milliseconds since 1970."""
+    level: _builtins.str
+    """`info`, `warning` or `error`."""
+    name: _builtins.str
+    """As in the node's log, such as `leader_elected`."""
+    node: _builtins.int
+    """The node that reported it."""
+    node_name: _builtins.str
+    """That node's name."""
+    count: _builtins.int
+    """How many events it stands for."""
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that they concern."""
+
+    @_builtins.property
+    def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The details that they have in common, such as `reason`."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
+        level: _builtins.str = ...,
+        name: _builtins.str = ...,
+        node: _builtins.int = ...,
+        node_name: _builtins.str = ...,
+        count: _builtins.int = ...,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
+        fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "fields", b"fields", "id", b"id", "level", b"level", "name", b"name", "node", b"node", "node_name", b"node_name", "shards", b"shards", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterEvent: _TypeAlias = ClusterEvent  # noqa: Y015
+
+@_typing.final
+class ExamineNodeRequest(_message.Message):
+    """Asks about one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    """Its identity."""
+    metrics: _builtins.bool
+    """Whether its metrics are wanted."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        metrics: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metrics", b"metrics", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExamineNodeRequest: _TypeAlias = ExamineNodeRequest  # noqa: Y015
+
+@_typing.final
+class ExamineNodeResponse(_message.Message):
+    """What the node has answered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FACTS_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    facts: _builtins.str
+    """A JSON object: release, settings, disk, limits, clock, certificates, connections."""
+    metrics: _builtins.str
+    """In Prometheus' text format."""
+    error: _builtins.str
+    """Why there is no answer; empty if there is one."""
+    def __init__(
+        self,
+        *,
+        facts: _builtins.str = ...,
+        metrics: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "facts", b"facts", "metrics", b"metrics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExamineNodeResponse: _TypeAlias = ExamineNodeResponse  # noqa: Y015
 
 @_typing.final
 class Node(_message.Message):
@@ -202,6 +532,10 @@ class Node(_message.Message):
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
     ADMIN_ADDRESS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    RACK_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
     ALIVE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
@@ -209,6 +543,7 @@ class Node(_message.Message):
     CATALOG_VOTER_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     BUILD_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
     node: _builtins.int
     """Its identity."""
     name: _builtins.str
@@ -219,6 +554,14 @@ class Node(_message.Message):
     """Where clients reach it."""
     admin_address: _builtins.str
     """Where its metrics and probes are."""
+    zone: _builtins.str
+    """Its zone; empty = none."""
+    rack: _builtins.str
+    """Its rack; empty = none."""
+    host: _builtins.str
+    """Its host; empty = it is a host of its own."""
+    state: _builtins.str
+    """`active`, `drained` or `leaving`; empty = the answering node's release does not say."""
     alive: _builtins.bool
     """Whether it answers."""
     version: _builtins.str
@@ -233,6 +576,8 @@ class Node(_message.Message):
     """The newest feature level that its release knows; 0 = no answer."""
     build: _builtins.str
     """Which build of the release it runs: "compiled" or "interpreted"; empty = unknown, as before `raftcache upgrade`."""
+    started_ms: _builtins.int
+    """When its process started, by its own clock, in ms since 1970; 0 = unknown."""
     def __init__(
         self,
         *,
@@ -241,6 +586,10 @@ class Node(_message.Message):
         peer_address: _builtins.str = ...,
         client_address: _builtins.str = ...,
         admin_address: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        rack: _builtins.str = ...,
+        host: _builtins.str = ...,
+        state: _builtins.str = ...,
         alive: _builtins.bool = ...,
         version: _builtins.str = ...,
         replicas: _builtins.int = ...,
@@ -248,10 +597,11 @@ class Node(_message.Message):
         catalog_voter: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
         build: _builtins.str = ...,
+        started_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "build", b"build", "catalog_voter", b"catalog_voter", "client_address", b"client_address", "feature_level", b"feature_level", "leaders", b"leaders", "name", b"name", "node", b"node", "peer_address", b"peer_address", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "build", b"build", "catalog_voter", b"catalog_voter", "client_address", b"client_address", "feature_level", b"feature_level", "host", b"host", "leaders", b"leaders", "name", b"name", "node", b"node", "peer_address", b"peer_address", "rack", b"rack", "replicas", b"replicas", "started_ms", b"started_ms", "state", b"state", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -404,7 +754,7 @@ class InitRequest(_message.Message):
     PEER_ADDRESSES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     shards: _builtins.int
-    """How many shards the key space is cut into."""
+    """How many shards the key space is cut into. 0: as many as suit the nodes and their cores."""
     @_builtins.property
     def peer_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The peer addresses of all nodes, each once."""
@@ -490,6 +840,74 @@ class JoinNodeResponse(_message.Message):
 Global___JoinNodeResponse: _TypeAlias = JoinNodeResponse  # noqa: Y015
 
 @_typing.final
+class ReplaceNodeRequest(_message.Message):
+    """Replaces a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    peer_address: _builtins.str
+    """Where the fresh node or host listens for other nodes."""
+    dry_run: _builtins.bool
+    """Check and describe only."""
+    key: _builtins.str
+    """The caller's own id for the op. While the history has it, the call files nothing again."""
+    reason: _builtins.str
+    """Why, for the history."""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that leave: one, or those of a host. They need not be running."""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[_builtins.int] | None = ...,
+        peer_address: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        key: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "nodes", b"nodes", "peer_address", b"peer_address", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceNodeRequest: _TypeAlias = ReplaceNodeRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceNodeResponse(_message.Message):
+    """What has begun, or would."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    OPS_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """In words."""
+    @_builtins.property
+    def ops(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ids of the ops, one for each node that leaves."""
+
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+        ops: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "ops", b"ops"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceNodeResponse: _TypeAlias = ReplaceNodeResponse  # noqa: Y015
+
+@_typing.final
 class RemoveNodeRequest(_message.Message):
     """Removes a node."""
 
@@ -548,6 +966,8 @@ class ChangeReplicasRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     TARGET_NODE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard."""
     action: Global___ReplicaAction.ValueType
@@ -558,6 +978,10 @@ class ChangeReplicasRequest(_message.Message):
     """Of a move: the node to move to."""
     dry_run: _builtins.bool
     """Check and describe only."""
+    key: _builtins.str
+    """The caller's own id for the op. While the history has it, the call files nothing again."""
+    reason: _builtins.str
+    """Why, for the history."""
     def __init__(
         self,
         *,
@@ -566,10 +990,12 @@ class ChangeReplicasRequest(_message.Message):
         node: _builtins.int = ...,
         target_node: _builtins.int | None = ...,
         dry_run: _builtins.bool = ...,
+        key: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_target_node", b"_target_node", "target_node", b"target_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_node", b"_target_node", "action", b"action", "dry_run", b"dry_run", "node", b"node", "shard", b"shard", "target_node", b"target_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_node", b"_target_node", "action", b"action", "dry_run", b"dry_run", "key", b"key", "node", b"node", "reason", b"reason", "shard", b"shard", "target_node", b"target_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__target_node: _TypeAlias = _typing.Literal["target_node"]  # noqa: Y015
     _WhichOneofArgType__target_node: _TypeAlias = _typing.Literal["_target_node", b"_target_node"]  # noqa: Y015
@@ -584,20 +1010,334 @@ class ChangeReplicasResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    OP_FIELD_NUMBER: _builtins.int
     description: _builtins.str
     """In words."""
+    op: _builtins.int
+    """The id of the op; 0 = none was filed."""
     def __init__(
         self,
         *,
         description: _builtins.str = ...,
+        op: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "op", b"op"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeReplicasResponse: _TypeAlias = ChangeReplicasResponse  # noqa: Y015
+
+@_typing.final
+class ChangeNodesRequest(_message.Message):
+    """Files one op for some nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    action: Global___NodeAction.ValueType
+    """What to do."""
+    dry_run: _builtins.bool
+    """Check and describe only."""
+    key: _builtins.str
+    """The caller's own id for the op. While the history has it, the call files nothing again."""
+    reason: _builtins.str
+    """Why, for the history."""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes. They need not be running."""
+
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Any of `zone`, `rack` and `host`. An empty value removes the label."""
+
+    def __init__(
+        self,
+        *,
+        action: Global___NodeAction.ValueType = ...,
+        nodes: _abc.Iterable[_builtins.int] | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        dry_run: _builtins.bool = ...,
+        key: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "dry_run", b"dry_run", "key", b"key", "labels", b"labels", "nodes", b"nodes", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeNodesRequest: _TypeAlias = ChangeNodesRequest  # noqa: Y015
+
+@_typing.final
+class ChangeNodesResponse(_message.Message):
+    """What was filed, or would be."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    OP_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """In words."""
+    op: _builtins.int
+    """The id of the op; 0 = none was filed."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+        op: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "op", b"op"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeNodesResponse: _TypeAlias = ChangeNodesResponse  # noqa: Y015
+
+@_typing.final
+class Op(_message.Message):
+    """One change of the cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    FILED_MS_FIELD_NUMBER: _builtins.int
+    ENDED_MS_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Its number; never reused."""
+    kind: _builtins.str
+    """Such as `replicas`, `drain`, `decommission`, `replace`, `restore` or `roll`."""
+    what: _builtins.str
+    """What is wanted, in words."""
+    state: _builtins.str
+    """`queued`, `running` or `cancelling` while it is open; then `done`, `cancelled` or `failed`."""
+    by: _builtins.str
+    """Who asked for it: `operator`, `planner` or `cluster`."""
+    reason: _builtins.str
+    """Why."""
+    key: _builtins.str
+    """The caller's own id for it."""
+    filed_ms: _builtins.int
+    """When it was filed, in ms since 1970."""
+    ended_ms: _builtins.int
+    """When it ended; 0 = it is open."""
+    done: _builtins.int
+    """How many of its parts are done: replicas, leaderships or stages."""
+    total: _builtins.int
+    """How many parts it has."""
+    note: _builtins.str
+    """What it waits for while it is queued or running; else why it is cancelled or has failed."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        kind: _builtins.str = ...,
+        what: _builtins.str = ...,
+        state: _builtins.str = ...,
+        by: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        key: _builtins.str = ...,
+        filed_ms: _builtins.int = ...,
+        ended_ms: _builtins.int = ...,
+        done: _builtins.int = ...,
+        total: _builtins.int = ...,
+        note: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "done", b"done", "ended_ms", b"ended_ms", "filed_ms", b"filed_ms", "id", b"id", "key", b"key", "kind", b"kind", "note", b"note", "reason", b"reason", "state", b"state", "total", b"total", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Op: _TypeAlias = Op  # noqa: Y015
+
+@_typing.final
+class ListOpsRequest(_message.Message):
+    """Asks for ops."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDED_FIELD_NUMBER: _builtins.int
+    ended: _builtins.bool
+    """The history instead of the open ones."""
+    def __init__(
+        self,
+        *,
+        ended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOpsRequest: _TypeAlias = ListOpsRequest  # noqa: Y015
+
+@_typing.final
+class ListOpsResponse(_message.Message):
+    """The answer to ListOps."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ops(self) -> _containers.RepeatedCompositeFieldContainer[Global___Op]:
+        """The oldest first."""
+
+    def __init__(
+        self,
+        *,
+        ops: _abc.Iterable[Global___Op] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ops", b"ops"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOpsResponse: _TypeAlias = ListOpsResponse  # noqa: Y015
+
+@_typing.final
+class GetOpRequest(_message.Message):
+    """Asks for one op."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its number or its key."""
+    steps: _builtins.bool
+    """Also ask the leaders of its shards what they wait for."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        steps: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOpRequest: _TypeAlias = GetOpRequest  # noqa: Y015
+
+@_typing.final
+class GetOpResponse(_message.Message):
+    """The answer to GetOp."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OP_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def op(self) -> Global___Op:
+        """Unset: the cluster remembers no such op."""
+
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What each of its shards waits for, in words."""
+
+    def __init__(
+        self,
+        *,
+        op: Global___Op | None = ...,
+        steps: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["op", b"op", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOpResponse: _TypeAlias = GetOpResponse  # noqa: Y015
+
+@_typing.final
+class CancelOpRequest(_message.Message):
+    """Stops an op."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Its number."""
+    dry_run: _builtins.bool
+    """Check only."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelOpRequest: _TypeAlias = CancelOpRequest  # noqa: Y015
+
+@_typing.final
+class CancelOpResponse(_message.Message):
+    """The answer to CancelOp."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def op(self) -> Global___Op:
+        """As the cancel leaves it."""
+
+    def __init__(
+        self,
+        *,
+        op: Global___Op | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelOpResponse: _TypeAlias = CancelOpResponse  # noqa: Y015
 
 @_typing.final
 class TransferLeaderRequest(_message.Message):
@@ -648,6 +1388,74 @@ class TransferLeaderResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransferLeaderResponse: _TypeAlias = TransferLeaderResponse  # noqa: Y015
+
+@_typing.final
+class RecordRollRequest(_message.Message):
+    """Files the op of a rolling restart or upgrade, or updates it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNER_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    DONE_NODES_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    runner: _builtins.int
+    """A random number that the command has drawn."""
+    release: _builtins.str
+    """What all nodes are to run; empty = they only restart."""
+    note: _builtins.str
+    """What it waits for, or its outcome."""
+    state: Global___RollState.ValueType
+    """What the command does."""
+    @_builtins.property
+    def done_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that need no restart any more."""
+
+    def __init__(
+        self,
+        *,
+        runner: _builtins.int = ...,
+        release: _builtins.str = ...,
+        done_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        note: _builtins.str = ...,
+        state: Global___RollState.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_nodes", b"done_nodes", "note", b"note", "release", b"release", "runner", b"runner", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordRollRequest: _TypeAlias = RecordRollRequest  # noqa: Y015
+
+@_typing.final
+class RecordRollResponse(_message.Message):
+    """What is recorded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OP_FIELD_NUMBER: _builtins.int
+    DONE_NODES_FIELD_NUMBER: _builtins.int
+    op: _builtins.int
+    """The id of the op."""
+    @_builtins.property
+    def done_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With those that an earlier command has restarted."""
+
+    def __init__(
+        self,
+        *,
+        op: _builtins.int = ...,
+        done_nodes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_nodes", b"done_nodes", "op", b"op"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordRollResponse: _TypeAlias = RecordRollResponse  # noqa: Y015
 
 @_typing.final
 class RaiseFeatureLevelRequest(_message.Message):
@@ -1132,3 +1940,368 @@ class NamespaceShare(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__keys_max) -> _WhichOneofReturnType__keys_max | None: ...
 
 Global___NamespaceShare: _TypeAlias = NamespaceShare  # noqa: Y015
+
+@_typing.final
+class CopyOf(_message.Message):
+    """Which replica is copied, and for whom."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """A random number that the caller has drawn for the backup."""
+    shard: _builtins.int
+    """The shard."""
+    node: _builtins.int
+    """A node with a replica of it. Other nodes relay the call."""
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+        shard: _builtins.int = ...,
+        node: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "node", b"node", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyOf: _TypeAlias = CopyOf  # noqa: Y015
+
+@_typing.final
+class CopyShardRequest(_message.Message):
+    """Asks for a copy with all writes that were acknowledged before the first such request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OF_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def of(self) -> Global___CopyOf:
+        """Which one."""
+
+    def __init__(
+        self,
+        *,
+        of: Global___CopyOf | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyShardRequest: _TypeAlias = CopyShardRequest  # noqa: Y015
+
+@_typing.final
+class CopyShardResponse(_message.Message):
+    """The answer to CopyShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    copy: _builtins.int
+    """The copy's id; 0: it is not made yet."""
+    age_ms: _builtins.int
+    """How long ago its state was fixed."""
+    def __init__(
+        self,
+        *,
+        copy: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "copy", b"copy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyShardResponse: _TypeAlias = CopyShardResponse  # noqa: Y015
+
+@_typing.final
+class ReadCopyRequest(_message.Message):
+    """Reads a copy as a stream of compressed blocks. The last block marks the end."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OF_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    copy: _builtins.int
+    """From CopyShardResponse."""
+    offset: _builtins.int
+    """In the stream. Any other than the end of the last answer is slow."""
+    @_builtins.property
+    def of(self) -> Global___CopyOf:
+        """Which one."""
+
+    def __init__(
+        self,
+        *,
+        of: Global___CopyOf | None = ...,
+        copy: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "of", b"of", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadCopyRequest: _TypeAlias = ReadCopyRequest  # noqa: Y015
+
+@_typing.final
+class ReadCopyResponse(_message.Message):
+    """The answer to ReadCopy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    CRC32C_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next bytes; empty: ask again in a moment."""
+    crc32c: _builtins.int
+    """Their checksum."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        crc32c: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "data", b"data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadCopyResponse: _TypeAlias = ReadCopyResponse  # noqa: Y015
+
+@_typing.final
+class ReleaseCopyRequest(_message.Message):
+    """Frees a copy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OF_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def of(self) -> Global___CopyOf:
+        """Which one."""
+
+    def __init__(
+        self,
+        *,
+        of: Global___CopyOf | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseCopyRequest: _TypeAlias = ReleaseCopyRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseCopyResponse(_message.Message):
+    """The answer to ReleaseCopy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseCopyResponse: _TypeAlias = ReleaseCopyResponse  # noqa: Y015
+
+@_typing.final
+class BeginRestoreRequest(_message.Message):
+    """Begins a restore, or continues it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    SAVED_MS_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """The backup's number."""
+    revision: _builtins.int
+    """The highest revision of its shards."""
+    saved_ms: _builtins.int
+    """When it was saved, in milliseconds since 1970."""
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        saved_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "revision", b"revision", "saved_ms", b"saved_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginRestoreRequest: _TypeAlias = BeginRestoreRequest  # noqa: Y015
+
+@_typing.final
+class BeginRestoreResponse(_message.Message):
+    """The answer to BeginRestore."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    LOADED_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """Where the revisions of this cluster begin."""
+    loaded: _builtins.bool
+    """Whether FinishRestore was called before: send no more keys."""
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        loaded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["loaded", b"loaded", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginRestoreResponse: _TypeAlias = BeginRestoreResponse  # noqa: Y015
+
+@_typing.final
+class RestoreKeysRequest(_message.Message):
+    """Writes keys of any shards. Those that have expired are left out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """The backup's number."""
+    namespace: _builtins.str
+    """The name of their namespace."""
+    fences: _builtins.bool
+    """They are the records of fences instead, and have no namespace."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedKey]:
+        """The keys."""
+
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+        namespace: _builtins.str = ...,
+        fences: _builtins.bool = ...,
+        keys: _abc.Iterable[Global___SavedKey] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "fences", b"fences", "keys", b"keys", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreKeysRequest: _TypeAlias = RestoreKeysRequest  # noqa: Y015
+
+@_typing.final
+class SavedKey(_message.Message):
+    """One key of a backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
+    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key."""
+    value: _builtins.bytes
+    """Its value."""
+    version: _builtins.int
+    """How often it was written."""
+    expire_at_ms: _builtins.int
+    """When it expires, in milliseconds since 1970; 0: never."""
+    sliding_ttl_ms: _builtins.int
+    """The TTL that a read restores; 0: none."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        version: _builtins.int = ...,
+        expire_at_ms: _builtins.int = ...,
+        sliding_ttl_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "key", b"key", "sliding_ttl_ms", b"sliding_ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SavedKey: _TypeAlias = SavedKey  # noqa: Y015
+
+@_typing.final
+class RestoreKeysResponse(_message.Message):
+    """The answer to RestoreKeys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreKeysResponse: _TypeAlias = RestoreKeysResponse  # noqa: Y015
+
+@_typing.final
+class FinishRestoreRequest(_message.Message):
+    """Says that all keys are written."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """The backup's number."""
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishRestoreRequest: _TypeAlias = FinishRestoreRequest  # noqa: Y015
+
+@_typing.final
+class FinishRestoreResponse(_message.Message):
+    """The answer to FinishRestore."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015

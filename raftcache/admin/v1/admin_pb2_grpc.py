@@ -40,6 +40,16 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterResponse.FromString,
                 _registered_method=True)
+        self.ListEvents = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ListEvents',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsResponse.FromString,
+                _registered_method=True)
+        self.ExamineNode = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ExamineNode',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.FromString,
+                _registered_method=True)
         self.Init = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/Init',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.InitRequest.SerializeToString,
@@ -49,6 +59,11 @@ class AdminServiceStub(object):
                 '/raftcache.admin.v1.AdminService/JoinNode',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.JoinNodeRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.JoinNodeResponse.FromString,
+                _registered_method=True)
+        self.ReplaceNode = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReplaceNode',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeResponse.FromString,
                 _registered_method=True)
         self.RemoveNode = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/RemoveNode',
@@ -60,10 +75,35 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasResponse.FromString,
                 _registered_method=True)
+        self.ChangeNodes = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ChangeNodes',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesResponse.FromString,
+                _registered_method=True)
+        self.ListOps = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ListOps',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.FromString,
+                _registered_method=True)
+        self.GetOp = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/GetOp',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.FromString,
+                _registered_method=True)
+        self.CancelOp = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/CancelOp',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.FromString,
+                _registered_method=True)
         self.TransferLeader = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/TransferLeader',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderResponse.FromString,
+                _registered_method=True)
+        self.RecordRoll = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/RecordRoll',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.FromString,
                 _registered_method=True)
         self.RaiseFeatureLevel = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/RaiseFeatureLevel',
@@ -100,6 +140,36 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.FromString,
                 _registered_method=True)
+        self.CopyShard = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/CopyShard',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardResponse.FromString,
+                _registered_method=True)
+        self.ReadCopy = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReadCopy',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyResponse.FromString,
+                _registered_method=True)
+        self.ReleaseCopy = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReleaseCopy',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.FromString,
+                _registered_method=True)
+        self.BeginRestore = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/BeginRestore',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.FromString,
+                _registered_method=True)
+        self.RestoreKeys = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/RestoreKeys',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
+                _registered_method=True)
+        self.FinishRestore = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/FinishRestore',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -113,6 +183,20 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListEvents(self, request, context):
+        """What has happened in the cluster. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExamineNode(self, request, context):
+        """What one node knows of its settings and its machine, without secrets. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Init(self, request, context):
         """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already.
         """
@@ -121,7 +205,14 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def JoinNode(self, request, context):
-        """Adds a fresh node to this cluster.
+        """Adds a fresh node to this cluster, or all nodes of a host.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplaceNode(self, request, context):
+        """Begins to move all replicas of nodes to a fresh node or host. Each old node is removed when its replicas have moved.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -141,8 +232,43 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ChangeNodes(self, request, context):
+        """Drains, undrains, labels or decommissions nodes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListOps(self, request, context):
+        """The open ops, or the history, as the answering node knows them. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetOp(self, request, context):
+        """One op.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelOp(self, request, context):
+        """Stops an op. Refused if it has ended, or is in its last step.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TransferLeader(self, request, context):
         """Transfers the leadership of a shard to another voter.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordRoll(self, request, context):
+        """Records how far `raftcache upgrade` or `raftcache restart` has come. Refused if its op is cancelled, or another command drives one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -197,6 +323,48 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CopyShard(self, request, context):
+        """Has a node copy a shard for a backup. Ask again until the copy is made.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadCopy(self, request, context):
+        """Reads from such a copy.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseCopy(self, request, context):
+        """Frees such a copy. Ten minutes after a backup's last call the node does so itself.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BeginRestore(self, request, context):
+        """Closes a new cluster to clients, for a restore. Refused if anybody has written to it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreKeys(self, request, context):
+        """Writes keys of the backup.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishRestore(self, request, context):
+        """Opens the restored cluster to clients.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -204,6 +372,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetCluster,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterResponse.SerializeToString,
+            ),
+            'ListEvents': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListEvents,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsResponse.SerializeToString,
+            ),
+            'ExamineNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExamineNode,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.SerializeToString,
             ),
             'Init': grpc.unary_unary_rpc_method_handler(
                     servicer.Init,
@@ -215,6 +393,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.JoinNodeRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.JoinNodeResponse.SerializeToString,
             ),
+            'ReplaceNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceNode,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeResponse.SerializeToString,
+            ),
             'RemoveNode': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNode,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RemoveNodeRequest.FromString,
@@ -225,10 +408,35 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeReplicasResponse.SerializeToString,
             ),
+            'ChangeNodes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeNodes,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesResponse.SerializeToString,
+            ),
+            'ListOps': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListOps,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.SerializeToString,
+            ),
+            'GetOp': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOp,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.SerializeToString,
+            ),
+            'CancelOp': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelOp,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.SerializeToString,
+            ),
             'TransferLeader': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeader,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderResponse.SerializeToString,
+            ),
+            'RecordRoll': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordRoll,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.SerializeToString,
             ),
             'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseFeatureLevel,
@@ -265,6 +473,36 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.SerializeToString,
             ),
+            'CopyShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyShard,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardResponse.SerializeToString,
+            ),
+            'ReadCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadCopy,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyResponse.SerializeToString,
+            ),
+            'ReleaseCopy': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseCopy,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.SerializeToString,
+            ),
+            'BeginRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginRestore,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.SerializeToString,
+            ),
+            'RestoreKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreKeys,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.SerializeToString,
+            ),
+            'FinishRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishRestore,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'raftcache.admin.v1.AdminService', rpc_method_handlers)
@@ -294,6 +532,60 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/GetCluster',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.GetClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListEvents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ListEvents',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListEventsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExamineNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ExamineNode',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ExamineNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -359,6 +651,33 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
+    def ReplaceNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReplaceNode',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def RemoveNode(request,
             target,
             options=(),
@@ -413,6 +732,114 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
+    def ChangeNodes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ChangeNodes',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListOps(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ListOps',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOp(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/GetOp',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelOp(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/CancelOp',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def TransferLeader(request,
             target,
             options=(),
@@ -429,6 +856,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/TransferLeader',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordRoll(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/RecordRoll',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -618,6 +1072,168 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/ListNamespaces',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/CopyShard',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReadCopy',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReadCopyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseCopy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReleaseCopy',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BeginRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/BeginRestore',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/RestoreKeys',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/FinishRestore',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

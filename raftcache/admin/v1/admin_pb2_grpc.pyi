@@ -38,16 +38,32 @@ class AdminServiceStub:
     def __new__(cls, channel: _aio.Channel) -> AdminServiceAsyncStub: ...
     GetCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetClusterRequest, _admin_pb2.GetClusterResponse]
     """The whole cluster: nodes, shards, leaders, and what is wrong."""
+    ListEvents: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListEventsRequest, _admin_pb2.ListEventsResponse]
+    """What has happened in the cluster. Needs no quorum."""
+    ExamineNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]
+    """What one node knows of its settings and its machine, without secrets. Needs no quorum."""
     Init: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]
     """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already."""
     JoinNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]
-    """Adds a fresh node to this cluster."""
+    """Adds a fresh node to this cluster, or all nodes of a host."""
+    ReplaceNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNodeRequest, _admin_pb2.ReplaceNodeResponse]
+    """Begins to move all replicas of nodes to a fresh node or host. Each old node is removed when its replicas have moved."""
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveNodeRequest, _admin_pb2.RemoveNodeResponse]
     """Removes a node that holds no replicas."""
     ChangeReplicas: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeReplicasRequest, _admin_pb2.ChangeReplicasResponse]
     """Adds, removes, moves or promotes one replica of one shard."""
+    ChangeNodes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeNodesRequest, _admin_pb2.ChangeNodesResponse]
+    """Drains, undrains, labels or decommissions nodes."""
+    ListOps: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListOpsRequest, _admin_pb2.ListOpsResponse]
+    """The open ops, or the history, as the answering node knows them. Needs no quorum."""
+    GetOp: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetOpRequest, _admin_pb2.GetOpResponse]
+    """One op."""
+    CancelOp: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelOpRequest, _admin_pb2.CancelOpResponse]
+    """Stops an op. Refused if it has ended, or is in its last step."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]
     """Transfers the leadership of a shard to another voter."""
+    RecordRoll: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecordRollRequest, _admin_pb2.RecordRollResponse]
+    """Records how far `raftcache upgrade` or `raftcache restart` has come. Refused if its op is cancelled, or another command drives one."""
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]
     """Allows what all nodes understand since the last upgrade. Refused while some node does not."""
     ChangeSetting: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeSettingRequest, _admin_pb2.ChangeSettingResponse]
@@ -62,6 +78,18 @@ class AdminServiceStub:
     """Drops a namespace with all its keys."""
     ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
     """The namespaces, with settings and statistics."""
+    CopyShard: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]
+    """Has a node copy a shard for a backup. Ask again until the copy is made."""
+    ReadCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]
+    """Reads from such a copy."""
+    ReleaseCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]
+    """Frees such a copy. Ten minutes after a backup's last call the node does so itself."""
+    BeginRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]
+    """Closes a new cluster to clients, for a restore. Refused if anybody has written to it."""
+    RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
+    """Writes keys of the backup."""
+    FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
+    """Opens the restored cluster to clients."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -70,16 +98,32 @@ class AdminServiceAsyncStub(AdminServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetClusterRequest, _admin_pb2.GetClusterResponse]  # type: ignore[assignment]
     """The whole cluster: nodes, shards, leaders, and what is wrong."""
+    ListEvents: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListEventsRequest, _admin_pb2.ListEventsResponse]  # type: ignore[assignment]
+    """What has happened in the cluster. Needs no quorum."""
+    ExamineNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]  # type: ignore[assignment]
+    """What one node knows of its settings and its machine, without secrets. Needs no quorum."""
     Init: _aio.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]  # type: ignore[assignment]
     """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already."""
     JoinNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]  # type: ignore[assignment]
-    """Adds a fresh node to this cluster."""
+    """Adds a fresh node to this cluster, or all nodes of a host."""
+    ReplaceNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNodeRequest, _admin_pb2.ReplaceNodeResponse]  # type: ignore[assignment]
+    """Begins to move all replicas of nodes to a fresh node or host. Each old node is removed when its replicas have moved."""
     RemoveNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveNodeRequest, _admin_pb2.RemoveNodeResponse]  # type: ignore[assignment]
     """Removes a node that holds no replicas."""
     ChangeReplicas: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeReplicasRequest, _admin_pb2.ChangeReplicasResponse]  # type: ignore[assignment]
     """Adds, removes, moves or promotes one replica of one shard."""
+    ChangeNodes: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeNodesRequest, _admin_pb2.ChangeNodesResponse]  # type: ignore[assignment]
+    """Drains, undrains, labels or decommissions nodes."""
+    ListOps: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListOpsRequest, _admin_pb2.ListOpsResponse]  # type: ignore[assignment]
+    """The open ops, or the history, as the answering node knows them. Needs no quorum."""
+    GetOp: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetOpRequest, _admin_pb2.GetOpResponse]  # type: ignore[assignment]
+    """One op."""
+    CancelOp: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelOpRequest, _admin_pb2.CancelOpResponse]  # type: ignore[assignment]
+    """Stops an op. Refused if it has ended, or is in its last step."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]  # type: ignore[assignment]
     """Transfers the leadership of a shard to another voter."""
+    RecordRoll: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordRollRequest, _admin_pb2.RecordRollResponse]  # type: ignore[assignment]
+    """Records how far `raftcache upgrade` or `raftcache restart` has come. Refused if its op is cancelled, or another command drives one."""
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]  # type: ignore[assignment]
     """Allows what all nodes understand since the last upgrade. Refused while some node does not."""
     ChangeSetting: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeSettingRequest, _admin_pb2.ChangeSettingResponse]  # type: ignore[assignment]
@@ -94,6 +138,18 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Drops a namespace with all its keys."""
     ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
     """The namespaces, with settings and statistics."""
+    CopyShard: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]  # type: ignore[assignment]
+    """Has a node copy a shard for a backup. Ask again until the copy is made."""
+    ReadCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]  # type: ignore[assignment]
+    """Reads from such a copy."""
+    ReleaseCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]  # type: ignore[assignment]
+    """Frees such a copy. Ten minutes after a backup's last call the node does so itself."""
+    BeginRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]  # type: ignore[assignment]
+    """Closes a new cluster to clients, for a restore. Refused if anybody has written to it."""
+    RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
+    """Writes keys of the backup."""
+    FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
+    """Opens the restored cluster to clients."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows a cluster and changes its members."""
@@ -105,6 +161,22 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetClusterResponse, _abc.Awaitable[_admin_pb2.GetClusterResponse]]:
         """The whole cluster: nodes, shards, leaders, and what is wrong."""
+
+    @_abc_1.abstractmethod
+    def ListEvents(
+        self,
+        request: _admin_pb2.ListEventsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListEventsResponse, _abc.Awaitable[_admin_pb2.ListEventsResponse]]:
+        """What has happened in the cluster. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def ExamineNode(
+        self,
+        request: _admin_pb2.ExamineNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ExamineNodeResponse, _abc.Awaitable[_admin_pb2.ExamineNodeResponse]]:
+        """What one node knows of its settings and its machine, without secrets. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def Init(
@@ -120,7 +192,15 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.JoinNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.JoinNodeResponse, _abc.Awaitable[_admin_pb2.JoinNodeResponse]]:
-        """Adds a fresh node to this cluster."""
+        """Adds a fresh node to this cluster, or all nodes of a host."""
+
+    @_abc_1.abstractmethod
+    def ReplaceNode(
+        self,
+        request: _admin_pb2.ReplaceNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReplaceNodeResponse, _abc.Awaitable[_admin_pb2.ReplaceNodeResponse]]:
+        """Begins to move all replicas of nodes to a fresh node or host. Each old node is removed when its replicas have moved."""
 
     @_abc_1.abstractmethod
     def RemoveNode(
@@ -139,12 +219,52 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Adds, removes, moves or promotes one replica of one shard."""
 
     @_abc_1.abstractmethod
+    def ChangeNodes(
+        self,
+        request: _admin_pb2.ChangeNodesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ChangeNodesResponse, _abc.Awaitable[_admin_pb2.ChangeNodesResponse]]:
+        """Drains, undrains, labels or decommissions nodes."""
+
+    @_abc_1.abstractmethod
+    def ListOps(
+        self,
+        request: _admin_pb2.ListOpsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListOpsResponse, _abc.Awaitable[_admin_pb2.ListOpsResponse]]:
+        """The open ops, or the history, as the answering node knows them. Needs no quorum."""
+
+    @_abc_1.abstractmethod
+    def GetOp(
+        self,
+        request: _admin_pb2.GetOpRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetOpResponse, _abc.Awaitable[_admin_pb2.GetOpResponse]]:
+        """One op."""
+
+    @_abc_1.abstractmethod
+    def CancelOp(
+        self,
+        request: _admin_pb2.CancelOpRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CancelOpResponse, _abc.Awaitable[_admin_pb2.CancelOpResponse]]:
+        """Stops an op. Refused if it has ended, or is in its last step."""
+
+    @_abc_1.abstractmethod
     def TransferLeader(
         self,
         request: _admin_pb2.TransferLeaderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.TransferLeaderResponse, _abc.Awaitable[_admin_pb2.TransferLeaderResponse]]:
         """Transfers the leadership of a shard to another voter."""
+
+    @_abc_1.abstractmethod
+    def RecordRoll(
+        self,
+        request: _admin_pb2.RecordRollRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RecordRollResponse, _abc.Awaitable[_admin_pb2.RecordRollResponse]]:
+        """Records how far `raftcache upgrade` or `raftcache restart` has come. Refused if its op is cancelled, or another command drives one."""
 
     @_abc_1.abstractmethod
     def RaiseFeatureLevel(
@@ -201,5 +321,53 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListNamespacesResponse, _abc.Awaitable[_admin_pb2.ListNamespacesResponse]]:
         """The namespaces, with settings and statistics."""
+
+    @_abc_1.abstractmethod
+    def CopyShard(
+        self,
+        request: _admin_pb2.CopyShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CopyShardResponse, _abc.Awaitable[_admin_pb2.CopyShardResponse]]:
+        """Has a node copy a shard for a backup. Ask again until the copy is made."""
+
+    @_abc_1.abstractmethod
+    def ReadCopy(
+        self,
+        request: _admin_pb2.ReadCopyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReadCopyResponse, _abc.Awaitable[_admin_pb2.ReadCopyResponse]]:
+        """Reads from such a copy."""
+
+    @_abc_1.abstractmethod
+    def ReleaseCopy(
+        self,
+        request: _admin_pb2.ReleaseCopyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReleaseCopyResponse, _abc.Awaitable[_admin_pb2.ReleaseCopyResponse]]:
+        """Frees such a copy. Ten minutes after a backup's last call the node does so itself."""
+
+    @_abc_1.abstractmethod
+    def BeginRestore(
+        self,
+        request: _admin_pb2.BeginRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.BeginRestoreResponse, _abc.Awaitable[_admin_pb2.BeginRestoreResponse]]:
+        """Closes a new cluster to clients, for a restore. Refused if anybody has written to it."""
+
+    @_abc_1.abstractmethod
+    def RestoreKeys(
+        self,
+        request: _admin_pb2.RestoreKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RestoreKeysResponse, _abc.Awaitable[_admin_pb2.RestoreKeysResponse]]:
+        """Writes keys of the backup."""
+
+    @_abc_1.abstractmethod
+    def FinishRestore(
+        self,
+        request: _admin_pb2.FinishRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FinishRestoreResponse, _abc.Awaitable[_admin_pb2.FinishRestoreResponse]]:
+        """Opens the restored cluster to clients."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
