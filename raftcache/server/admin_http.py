@@ -1,9 +1,10 @@
-"""The admin port: a small HTTP/1.1 server for probes and scrapes.
+"""The admin port: a small HTTP/1.1 server for probes, scrapes and the console.
 
     GET /metrics           Prometheus' text, or OpenMetrics for who asks for it
     GET /livez             200 while the event loop runs; says nothing of quorum, so that no probe restarts a healthy minority
     GET /readyz            200 when clients should come here, 503 with the reasons when not; ?verbose lists all checks
     GET /version           JSON
+    GET / and /api/v1/...  see `console`
 
 Rules of this file:
 - read only: GET and HEAD, no bodies; anything else is refused and the connection closed, so that nothing after it can be
@@ -13,8 +14,8 @@ Rules of this file:
 - a probe always finds room: beyond `CONNECTIONS_MAX` the connection that was idle for longest is closed, not the new one refused.
   Otherwise a few forgotten scrapers could make an orchestrator restart a healthy node. That is why this port does not share the
   limits of the client ports (`edge/clients.py`);
-- one synchronous `asyncio.Protocol` per connection and no task: a request is answered inside `data_received`. While an
-  answer waits in the socket, further requests of that connection are not read;
+- one synchronous `asyncio.Protocol` per connection and no task: a request is answered inside `data_received`, or by a future.
+  While an answer is being made or waits in the socket, further requests of that connection are not read;
 - a handler that raises is a bug: asyncio reports it and closes that connection, the server goes on.
 
 The syntax is RFC 9112's, read strictly: lines end in CRLF, no folded headers, one Host.
@@ -25,6 +26,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import cast
 
 HEAD_BYTES_MAX = 8 * 1024
@@ -35,6 +37,8 @@ HEAD_SECONDS_MAX = 5.0
 """For a request to arrive, from its first byte (or from the connection's start)."""
 WRITE_SECONDS_MAX = 10.0
 """For an answer to be taken: Prometheus' default scrape timeout."""
+ANSWER_SECONDS_MAX = 30.0
+"""For an answer to be made. Other nodes are given up after a few seconds."""
 IDLE_SECONDS_MAX = 75.0
 """Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
 
@@ -43,13 +47,16 @@ _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE = re.compile(rb"[\t\x20-\x7e\x80-\xff]*")
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
 _ABSOLUTE_FORM = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
+_OF_PROXIES = frozenset({b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"})
 
 _PHRASES = {
     200: "OK",
+    307: "Temporary Redirect",
     400: "Bad Request",
     404: "Not Found",
     405: "Method Not Allowed",
     408: "Request Timeout",
+    421: "Misdirected Request",
     431: "Request Header Fields Too Large",
     503: "Service Unavailable",
     505: "HTTP Version Not Supported",
@@ -67,6 +74,41 @@ class Check:
     detail: str = ""
 
 
+@dataclass(slots=True)
+class Request:
+    """What was asked, and by whom."""
+
+    method: bytes
+    path: bytes
+    query: bytes
+    accept: str
+    keep_alive: bool
+    host: str = ""
+    """The Host header."""
+    caller: str = ""
+    """The caller's IP address. Empty if a header reveals a proxy: the address would be the proxy's."""
+
+
+@dataclass(slots=True)
+class Response:
+    """An answer. Several requests may share one."""
+
+    status: int
+    body: bytes
+    content_type: str = _TEXT
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+Answer = Response | asyncio.Future[Response]
+"""The server never cancels a future, so requests may share it."""
+Site = Callable[[Request], Answer]
+
+
+def not_found(request: Request) -> Response:
+    """The answer for a path that nobody serves."""
+    return Response(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
+
+
 @dataclass(frozen=True, slots=True)
 class Pages:
     """What the port shows. All are called on the loop and must return at once."""
@@ -75,23 +117,21 @@ class Pages:
     """From an Accept header to content type and body."""
     ready: Callable[[], list[Check]]
     version: Mapping[str, str]
+    others: Site = not_found
 
-
-@dataclass(slots=True)
-class _Request:
-    method: bytes
-    path: bytes
-    query: bytes
-    accept: str
-    keep_alive: bool
-
-
-@dataclass(slots=True)
-class _Response:
-    status: int
-    body: bytes
-    content_type: str = _TEXT
-    headers: tuple[tuple[str, str], ...] = ()
+    def __call__(self, request: Request) -> Answer:
+        match request.path:
+            case b"/metrics":
+                content_type, body = self.metrics(request.accept)
+                return Response(200, body, content_type)
+            case b"/livez":
+                return Response(200, b"ok\n")
+            case b"/readyz":
+                return readiness(self.ready(), verbose=b"verbose" in re.split(rb"[&=]", request.query))
+            case b"/version":
+                return Response(200, json.dumps(dict(self.version)).encode() + b"\n", "application/json")
+            case _:
+                return self.others(request)
 
 
 class _Refused(Exception):
@@ -106,7 +146,7 @@ class _Refused(Exception):
 class AdminServer:
     """Listens from `start` to `stop`."""
 
-    def __init__(self, pages: Pages, *, connections_max: int = CONNECTIONS_MAX) -> None:
+    def __init__(self, pages: Site, *, connections_max: int = CONNECTIONS_MAX) -> None:
         self.pages = pages
         self.connections: dict[_Connection, None] = {}
         """Whose last request (or beginning) is the oldest comes first."""
@@ -234,7 +274,9 @@ class _Connection(asyncio.Protocol):
 
     def _serve_buffered(self) -> None:
         """Answer all complete requests that are here."""
-        while self._buffer and not self._closing and not self._paused:
+        assert self._transport is not None, "serving a closed connection"
+        caller = (self._transport.get_extra_info("peername") or ("",))[0]
+        while self._buffer and not self._closing and not self._paused and self._waiting_for != "answer":
             end = self._buffer.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
             if end < 0:
                 if len(self._buffer) >= HEAD_BYTES_MAX:
@@ -246,20 +288,41 @@ class _Connection(asyncio.Protocol):
             head = bytes(self._buffer[:end])
             del self._buffer[: end + 4]
             try:
-                request = _parse(head)
+                request = _parse(head, caller)
             except _Refused as refused:
                 self._refuse(refused.status, refused.reason)
                 return
             self._wait_for_request()
             self._server.on_request(self)
-            response = _respond(request, self._server.pages)
-            keep_alive = request.keep_alive and response.status != 405
-            self._answer(response, keep_alive=keep_alive, head_only=request.method == b"HEAD")
+            self._serve(request, self._transport)
+
+    def _serve(self, request: Request, transport: asyncio.Transport) -> None:
+        if request.method not in (b"GET", b"HEAD"):
+            refusal = Response(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
+            self._answer(refusal, keep_alive=False, head_only=False)
+        elif isinstance(answer := self._server.pages(request), Response):
+            self._answer(answer, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        else:
+            transport.pause_reading()
+            self._wait("answer", ANSWER_SECONDS_MAX)
+            answer.add_done_callback(partial(self._on_answer, request))
+
+    def _on_answer(self, request: Request, answer: asyncio.Future[Response]) -> None:
+        if self._transport is None or self._transport.is_closing() or answer.cancelled():
+            self.abort()
+            return
+        if (bug := answer.exception()) is not None:
+            self.abort()
+            raise bug
+        self._transport.resume_reading()
+        self._wait_for_request()
+        self._answer(answer.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        self._serve_buffered()
 
     def _refuse(self, status: int, reason: str) -> None:
-        self._answer(_Response(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
+        self._answer(Response(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
 
-    def _answer(self, response: _Response, *, keep_alive: bool, head_only: bool) -> None:
+    def _answer(self, response: Response, *, keep_alive: bool, head_only: bool) -> None:
         assert self._transport is not None, "answering a closed connection"
         lines = [
             f"HTTP/1.1 {response.status} {_PHRASES[response.status]}",
@@ -286,7 +349,7 @@ class _Connection(asyncio.Protocol):
 # --- Pure: bytes to request, request to response --------------------------------------------------------------------
 
 
-def _parse(head: bytes) -> _Request:
+def _parse(head: bytes, caller: str = "") -> Request:
     """The request in `head`, without its final empty line. Raises: `_Refused`."""
     # RFC 9112 §2.2: an empty line before the request line is ignored.
     request_line, *field_lines = head.lstrip(b"\r\n").split(b"\r\n")
@@ -316,28 +379,11 @@ def _parse(head: bytes) -> _Request:
     connection = {option.strip().lower() for value in fields.get(b"connection", []) for option in value.split(b",")}
     keep_alive = b"close" not in connection and (minor != b"0" or b"keep-alive" in connection)
     accept = b",".join(fields.get(b"accept", [])).decode("latin-1")
-    return _Request(method, path, query, accept, keep_alive)
+    host = b"".join(fields.get(b"host", [])).decode("latin-1")
+    return Request(method, path, query, accept, keep_alive, host, caller if _OF_PROXIES.isdisjoint(fields) else "")
 
 
-def _respond(request: _Request, pages: Pages) -> _Response:
-    if request.path not in (b"/metrics", b"/livez", b"/readyz", b"/version"):
-        return _Response(404, b"there is /metrics /livez /readyz /readyz?verbose /version\n")
-    if request.method not in (b"GET", b"HEAD"):
-        return _Response(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
-    match request.path:
-        case b"/metrics":
-            content_type, body = pages.metrics(request.accept)
-            return _Response(200, body, content_type)
-        case b"/livez":
-            return _Response(200, b"ok\n")
-        case b"/readyz":
-            return _ready(pages.ready(), verbose=b"verbose" in re.split(rb"[&=]", request.query))
-        case _:
-            body = json.dumps(dict(pages.version)).encode()
-            return _Response(200, body + b"\n", "application/json")
-
-
-def _ready(checks: list[Check], *, verbose: bool) -> _Response:
+def readiness(checks: list[Check], *, verbose: bool) -> Response:
     """Ready if every check is. The form of the lines is that of the Kubernetes API server."""
     ok = all(check.ok for check in checks)
     lines = [
@@ -346,4 +392,4 @@ def _ready(checks: list[Check], *, verbose: bool) -> _Response:
         if verbose or not check.ok
     ]
     lines.append("ready" if ok else "not ready")
-    return _Response(200 if ok else 503, ("\n".join(lines) + "\n").encode())
+    return Response(200 if ok else 503, ("\n".join(lines) + "\n").encode())

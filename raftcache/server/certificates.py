@@ -63,6 +63,10 @@ class Certificates:
                 found["notices" if now < expiry.ends else "problems"].append(notice)
         return found
 
+    def first_end_ms(self) -> int:
+        """When the first certificate expires, by the wall clock; 0 without TLS."""
+        return min((int(expiry.ends.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
+
     def watch(self, on_renewed: Callable[[], None], report: Report) -> None:
         """From now on renewed files are taken up; `on_renewed` is called on the loop each time."""
         self._report = report

@@ -1,6 +1,6 @@
 """The fronts of a node: the ports through which clients come in, and what is spoken there.
 
-To add one, Redis' protocol for example:
+To add one:
 - `edge/`: a class for its connections, which is a `clients.ServedConnection`. Limits, TLS, housekeeping and a clean end are there;
 - `gateway/`: what its commands mean;
 - `config/settings.py`: where it listens, as a setting of `[listen]`, and its line in `config/rules.py`, `_ports`;
@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from raftcache.clock import Clock
-from raftcache.config.settings import Config
+from raftcache.config.settings import Config, Listen
 from raftcache.edge.clients import ClientPort, Clients
 from raftcache.edge.grpcio_front import GrpcioFront
 from raftcache.edge.handlers import Handlers
@@ -22,10 +22,13 @@ from raftcache.edge.health import Health
 from raftcache.edge.http2_front import Http2Front
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.handlers import handlers_of
+from raftcache.gateway.redis.front import RedisFront, RedisSettings
 from raftcache.gateway.routes import DirectoryRoutes
 from raftcache.node.administration import Administrator
+from raftcache.node.api import Submit
 from raftcache.node.directory import Directory
 from raftcache.node.host import Host
+from raftcache.node.namespace_catalog import NamespaceCatalog
 from raftcache.node.tracing import TracedSubmit
 from raftcache.server.limits import client_limits, gateway_settings, kv_limits
 from raftcache.server.listening import listening
@@ -40,8 +43,11 @@ MESSAGE_SLACK_BYTES = 64 << 10
 class Front(Protocol):
     """One port for clients, and what is spoken there."""
 
-    async def start(self, host: str, port: int, tls: ClientPortTls | None) -> tuple[str, int]:
-        """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`; `ConfigError` for certificates."""
+    async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
+        """Listens. Returns the address; port 0 has become a free one. `shared`: beside other processes (SO_REUSEPORT).
+
+        May be called again after `stop`. Raises: `OSError`; `ConfigError` for certificates.
+        """
         ...
 
     def reload_tls(self, tls: ClientPortTls) -> None:
@@ -64,38 +70,56 @@ class Door:
 
 
 class Fronts:
-    """All fronts of a node: they begin, change their certificates and end together."""
+    """Fronts that begin, change their certificates and end together."""
 
-    def __init__(self, doors: Sequence[Door]) -> None:
+    def __init__(self, doors: Sequence[Door], *, shared: bool = False) -> None:
         self._doors = doors
+        self._shared = shared
+        self.open = False
 
     async def start(self, tls: ClientPortTls | None) -> dict[str, tuple[str, int]]:
         """Listens everywhere. Returns the addresses by their names. Raises: `ConfigError`."""
-        return {
-            door.name: await listening(f"listen.{door.name}", door.address, partial(door.front.start, tls=tls))
+        addresses = {
+            door.name: await listening(
+                f"listen.{door.name}", door.address, partial(door.front.start, tls=tls, shared=self._shared)
+            )
             for door in self._doors
         }
+        self.open = True
+        return addresses
 
     def reload_tls(self, tls: ClientPortTls) -> None:
         """New connections get the new certificates. Raises: `ConfigError`."""
-        for door in self._doors:
+        for door in self._doors if self.open else ():
             door.front.reload_tls(tls)
 
     async def stop(self, grace_s: float) -> None:
         """Ends all at the same time; see `Front.stop`."""
+        self.open = False
         async with asyncio.TaskGroup() as tasks:
             for door in self._doors:
                 tasks.create_task(door.front.stop(grace_s), name=f"stop {door.name}")
 
 
 def fronts_of(
-    config: Config, host: Host, clock: Clock, reporting: Reporting, health: Health, *, descriptors_max: int
-) -> Fronts:
-    """The fronts that the settings ask for, over one gateway. `descriptors_max`: see `open_files.for_clients`."""
+    config: Config,
+    host: Host,
+    clock: Clock,
+    reporting: Reporting,
+    health: Health,
+    *,
+    node: Submit,
+    descriptors_max: int,
+    shared: Listen | None,
+) -> tuple[Fronts, Fronts]:
+    """The node's own fronts, and those at the `shared` addresses of its host, over one gateway to `node`.
+
+    `descriptors_max`: see `open_files.for_clients`.
+    """
     tracer = reporting.tracer
     gateway = Gateway(
-        node=TracedSubmit(host, tracer) if tracer.active else host,
-        routes=_routes(host, config.node.realm),
+        node=TracedSubmit(node, tracer) if tracer.active else node,
+        routes=routes_of(host, config.node.realm),
         clock=clock,
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
@@ -107,16 +131,39 @@ def fronts_of(
         on_refused=reporting.client_refused,
         on_bug=reporting.request_failed,
     )
-    grpc = grpc_front(
+    grpc = partial(
+        grpc_front,
         config.front.kind,
         handlers_of(gateway, Administrator(host), health, lambda: host.running().watches),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
-    return Fronts([Door("client", config.listen.client, grpc)])
+    # Also without a port: it runs the transactions that other nodes send to the leaders here.
+    settings = RedisSettings(
+        config.redis.deadline_ms,
+        config.redis.strict_multi,
+        config.redis.database_bytes_max,
+        strict_order=config.redis.strict_order,
+        script_cpu_ms=config.redis.script_cpu_ms,
+        script_memory_bytes=config.redis.script_memory_bytes,
+        keyspace_events=config.redis.keyspace_events,
+    )
+    redis = RedisFront(gateway, host.relay, NamespaceCatalog(host), clients, settings, asyncio.get_running_loop())
+    if config.listen.redis_cluster:
+        redis.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
+
+    def doors(listen: Listen) -> list[Door]:
+        possible = (
+            Door("client", listen.client, grpc()),
+            Door("redis", listen.redis, ClientPort(clients, redis.connect)),
+            Door("redis_cluster", listen.redis_cluster, ClientPort(clients, redis.connect_cluster)),
+        )
+        return [door for door in possible if door.address]
+
+    return Fronts(doors(config.listen)), Fronts([] if shared is None else doors(shared), shared=True)
 
 
-def _routes(host: Host, realm: str) -> DirectoryRoutes:
+def routes_of(host: Host, realm: str) -> DirectoryRoutes:
     """Who leads what, as this node knows it; nobody and nothing before it belongs to a cluster."""
     nowhere = Directory(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()

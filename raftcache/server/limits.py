@@ -1,27 +1,68 @@
 """Limits and times for each part of a node, from its settings."""
 
+from dataclasses import replace
+
 from raftcache.addresses import parse_address
 from raftcache.clock import NS_PER_MS
-from raftcache.config.settings import Config
+from raftcache.config.settings import Config, Limits, Storage
 from raftcache.edge.clients import ClientLimits
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.kv.limits import KvLimits
 from raftcache.node.settings import EngineSettings
+from raftcache.server.memory import reserve_of
+from raftcache.storage.wal import WalConfig
 from raftcache.transport.local_node import PeerSettings
 
 
+def fitted(config: Config, memory_bytes: int) -> Config:
+    """The configuration for so much memory. Full buffers must leave the reserve free, or a node would refuse writes for ever.
+
+    Only defaults shrink, and never below what `config.rules` asks. A request in flight is held about three times.
+    """
+
+    def fit(value: int, default: int, *, part: int, least: int = 0) -> int:
+        return min(value, max(memory_bytes // part, least)) if value == default else value
+
+    storage, limits = config.storage, config.limits
+    reply = fit(limits.batch_reply_bytes_max, Limits().batch_reply_bytes_max, part=32, least=limits.value_bytes_max)
+    needed = max(limits.batch_bytes_max, 2 * reply, 2 * limits.scan_bytes_max)
+    return replace(
+        config,
+        storage=replace(
+            storage,
+            memtable_bytes=fit(storage.memtable_bytes, Storage().memtable_bytes, part=32),
+            watch_history_bytes=fit(storage.watch_history_bytes, Storage().watch_history_bytes, part=32),
+        ),
+        limits=replace(
+            limits,
+            memory_bytes_max=memory_bytes,
+            batch_reply_bytes_max=reply,
+            in_flight_bytes_max=fit(limits.in_flight_bytes_max, Limits().in_flight_bytes_max, part=16, least=needed),
+        ),
+    )
+
+
+def wal_config(config: Config) -> WalConfig:
+    """The log's sizes, from a `fitted` configuration."""
+    cache_bytes_max = min(WalConfig().cache_bytes_max, config.limits.memory_bytes_max // 16)
+    return WalConfig(segment_bytes=config.storage.segment_bytes, cache_bytes_max=cache_bytes_max)
+
+
 def engine_settings(config: Config) -> EngineSettings:
-    """The engine's limits from the configuration's sections."""
+    """The engine's limits from a `fitted` configuration."""
     raft, storage, limits = config.raft, config.storage, config.limits
     return EngineSettings(
         tick_ns=raft.tick_ms * NS_PER_MS,
         election_timeout_ticks=raft.election_timeout_ticks,
         heartbeat_ticks=raft.heartbeat_ticks,
+        sleep_after_ticks=raft.sleep_after_ticks,
         entry_bytes_max=raft.entry_bytes_max,
         entry_commands_max=raft.entry_commands_max,
         batches_in_flight_max=raft.batches_in_flight_max,
         in_flight_requests_max=limits.in_flight_requests_max,
         in_flight_bytes_max=limits.in_flight_bytes_max,
+        memory_reserve_bytes=reserve_of(limits.memory_bytes_max),
+        backlog_bytes_max=limits.in_flight_bytes_max // 2,
         frame_bytes_max=limits.frame_bytes_max,
         patience_ns=limits.patience_ms * NS_PER_MS,
         memtable_bytes=storage.memtable_bytes,
@@ -29,6 +70,7 @@ def engine_settings(config: Config) -> EngineSettings:
         log_bytes_per_checkpoint=storage.log_bytes_per_checkpoint,
         trailing_log_bytes=storage.trailing_log_bytes,
         log_bytes_max=storage.log_bytes_max,
+        scrub_bytes_per_second=storage.scrub_bytes_per_second,
         learner_lag_entries_max=raft.learner_lag_entries_max,
         snapshots_out_max=raft.snapshots_out_max,
         sync_inline_below_ns=storage.sync_inline_below_us * 1000,
@@ -90,4 +132,5 @@ def peer_settings(config: Config) -> PeerSettings:
         advertise=parse_address(advertise) if advertise else None,
         frame_bytes_max=config.limits.frame_bytes_max,
         snapshots_out_max=config.raft.snapshots_out_max,
+        snapshot_bytes_per_second_max=config.raft.snapshot_bytes_per_second,
     )

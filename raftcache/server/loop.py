@@ -1,7 +1,7 @@
 """The engine on an asyncio loop: soon, later, off the loop, and the tick.
 
 Rules of this file:
-- worker threads do what must not hold the loop up. There are two: the log's fdatasync never waits for a segment that is
+- worker threads do what must not hold the loop up. There are several: the log's fdatasync never waits for a segment that is
   allocated ahead, which takes as long as a dozen of them;
 - what leaves the engine's turn as an exception is no replica's doing (the engine supervises those): it ends the process.
   An event loop would only log it, and go on with an engine that has lost what it was about to make durable;
@@ -10,12 +10,15 @@ Rules of this file:
 """
 
 import asyncio
+import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from concurrent.futures import wait as wait_for
+from functools import partial
+from queue import SimpleQueue
 
 from raftcache.clock import NS_PER_SECOND, Clock
 
+THREADS_MAX = 3
+"""For a sync, the next segment and the scrub: none waits for another."""
 HANG_SECONDS_MAX = 10
 """For the end of a node. Who asked for it gives up after ten seconds (Docker) or more."""
 
@@ -26,8 +29,11 @@ class LoopScheduler:
     def __init__(self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None]) -> None:
         self._loop = loop
         self._on_error = on_error
-        self._workers = ThreadPoolExecutor(max_workers=2, thread_name_prefix="raftcache-sync")
-        self._running: set[Future[None]] = set()
+        # No `ThreadPoolExecutor`: its futures, conditions and semaphore are Python code, which would run for every sync.
+        self._jobs: SimpleQueue[tuple[Callable[[], None], Callable[[], None], threading.Lock] | None] = SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        self._running: set[threading.Lock] = set()
+        """One for each job, held until its work has ended."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Runs `function` in the loop's next round."""
@@ -42,28 +48,42 @@ class LoopScheduler:
 
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         """Runs `work` in a worker thread, then `done` on the loop."""
+        ended = threading.Lock()
+        ended.acquire()
+        self._running.add(ended)
+        self._jobs.put((work, done, ended))
+        if len(self._threads) < min(len(self._running), THREADS_MAX):
+            self._threads.append(threading.Thread(target=self._work, name="raftcache-sync", daemon=True))
+            self._threads[-1].start()
 
-        def finished(future: Future[None]) -> None:
-            self._running.discard(future)
-            error = future.exception()
-            if error is None:
-                self.guarded(done)
-            else:
-                self._on_error(error)
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            work, done, ended = job
+            try:
+                work()
+            except BaseException as error:  # noqa: BLE001 - the supervisor of the process
+                done = partial(self._on_error, error)
+            ended.release()
+            self._loop.call_soon_threadsafe(self._finish, done, ended)
+            del job, work, done  # They may hold a whole batch.
 
-        future = self._workers.submit(work)
-        self._running.add(future)
-        future.add_done_callback(lambda done_future: self._loop.call_soon_threadsafe(finished, done_future))
+    def _finish(self, done: Callable[[], None], ended: threading.Lock) -> None:
+        self._running.discard(ended)
+        self.guarded(done)
 
     def wait(self) -> None:
         """Returns when all work that was given to the threads has ended. A disk that hangs keeps nobody from stopping: the
         process then ends as if it were killed, which loses nothing."""
-        if wait_for(self._running, HANG_SECONDS_MAX).not_done:
+        running, self._running = self._running, set()
+        if not all(ended.acquire(timeout=HANG_SECONDS_MAX) for ended in running):
             self._on_error(TimeoutError(f"the disk has not answered for {HANG_SECONDS_MAX} s, and the node is to stop"))
 
     def close(self) -> None:
         """Ends the threads."""
-        self._workers.shutdown(wait=True)
+        for _ in self._threads:
+            self._jobs.put(None)
+        for thread in self._threads:
+            thread.join()
 
 
 class Ticker:

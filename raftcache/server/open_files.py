@@ -1,12 +1,14 @@
 """How many files this process may open, and how many of them connections of clients may take.
 
-The log, the states (three files for each replica), checkpoints, other nodes and probes need files as well, and a node that cannot
+The log, the states (three files for each open one), checkpoints, other nodes and probes need files as well, and a node that cannot
 open the next segment of its log has to end. So clients leave a part to them.
 """
 
 import contextlib
 import os
 import resource
+
+from raftcache.storage.open_states import FILES_PER_STATE
 
 OTHERS_MAX = 352
 """Other nodes (128) and probes (64) at their limits, and TLS handshakes in progress on both ports (80, two files each)."""
@@ -25,6 +27,11 @@ def raise_limit() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             soft = hard
     return 1 << 30 if soft == resource.RLIM_INFINITY else soft
+
+
+def open_states_max(limit: int) -> int:
+    """How many live states may be open at once: they fit into the node's own share, even if clients take all of theirs."""
+    return max(1, min(limit // OWN_SHARE, OWN_MAX) // FILES_PER_STATE)
 
 
 def for_clients(limit: int) -> int:

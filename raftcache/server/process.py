@@ -6,8 +6,8 @@
 
 Rules of this file:
 - everything is built here and handed down; nothing below reaches for a global;
-- the order of stopping is the order in which clients notice least: not ready, leaderships handed over, fronts drained,
-  state closed clean, peers told goodbye;
+- the order of stopping is the order in which clients notice least: not ready, the host's shared ports left, leaderships handed
+  over, fronts drained, state closed clean, peers told goodbye;
 - an error that an operator can mend is a `RaftCacheError` with a sentence that says how; it ends `serve` with exit status 1.
 """
 
@@ -20,27 +20,41 @@ import secrets
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
 
 from raftcache.addresses import format_address
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
+from raftcache.config.processes import Seat
 from raftcache.config.settings import Config
 from raftcache.edge.health import Health
-from raftcache.errors import RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.gateway.handlers import SERVICES
 from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.node.answers import as_document
 from raftcache.node.directory import DirectoryNode
+from raftcache.node.event_copies import EventCopies
 from raftcache.node.host import Host
-from raftcache.node.kinds import KIND_IDENTIFY, KIND_INIT, KIND_JOIN
+from raftcache.node.hot_keys import KeySampler
+from raftcache.node.kinds import KIND_EXAMINE, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
 from raftcache.node.surroundings import Surroundings
 from raftcache.server import admin_http, open_files, systemd
 from raftcache.server.certificates import Certificates
+from raftcache.server.console.access import Access
+from raftcache.server.console.load import WINDOW_SECONDS, Recorder
+from raftcache.server.console.site import Console
+from raftcache.server.examination import Examination
 from raftcache.server.fronts import Fronts, fronts_of
-from raftcache.server.home import DiskHome
+from raftcache.server.home import DiskHome, replaceable
+from raftcache.server.host_plan import members, usable_cores
 from raftcache.server.interpreter import require_assertions
-from raftcache.server.limits import engine_settings, kv_limits, peer_settings
+from raftcache.server.limits import engine_settings, fitted, kv_limits, peer_settings, wal_config
 from raftcache.server.listening import listening
 from raftcache.server.loop import LoopScheduler, Ticker
+from raftcache.server.memory import Memory, map_large_blocks
+from raftcache.server.old_data import OldData
 from raftcache.server.peer_handler import HostHandler
 from raftcache.server.readiness import checks
 from raftcache.server.reporting import Reporting, open_reporting
@@ -49,8 +63,8 @@ from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.disk import OsDisk
 from raftcache.storage.lmdb_records import LmdbConfig
 from raftcache.storage.lmdb_state import lmdb_state_store
+from raftcache.storage.open_states import OpenStates
 from raftcache.storage.state import StateConfig, StateStore
-from raftcache.storage.wal import WalConfig
 from raftcache.telemetry.logging import Logging
 from raftcache.telemetry.loop_lag import LoopLag
 from raftcache.telemetry.metrics import NodeCollector, render
@@ -71,6 +85,8 @@ GARBAGE_THRESHOLDS = (10_000, 20, 100)
 shards blocks the event loop for 10 to 30 ms several times a second; a node makes hardly any cycles."""
 HEALTH_SECONDS = 0.2
 """Between looks at what gRPC's health says: quick beside any probe, and nothing beside a tick."""
+SWEEP_NS = 100 * NS_PER_MS
+"""A thousand idle states close their files within 15 s."""
 LAST_WORDS_SECONDS = 30
 """From the end of the loop to the end of the process; it takes a tenth of a second, on a crowded machine longer."""
 FRONT_GRACE_SECONDS = 5.0
@@ -80,18 +96,36 @@ Addresses = Mapping[str, tuple[str, int]]
 """Where a started node listens, by the names of `[listen]`."""
 
 
+class _LogLost(Exception):
+    """Log or hard state are beyond repair. The data directory knows it, and starts over when it is opened next."""
+
+
 class NodeProcess:
     """One node. `run` serves until `stop` is called or a signal comes."""
 
-    def __init__(self, config: Config, *, on_ready: Callable[[Addresses], None] = lambda addresses: None) -> None:
+    def __init__(
+        self,
+        config: Config,
+        *,
+        seat: Seat | None = None,
+        on_ready: Callable[[Addresses], None] = lambda addresses: None,
+    ) -> None:
+        """`seat`: where the node is one of several on its host."""
         require_assertions()
-        self._config = config
+        self._seat = seat
+        self._first_contact = seat is not None and seat.number == 1 and not members(seat.host.node.data_dir)
+        """The host is fresh, and this node answers `init` at its shared address."""
         self._on_ready = on_ready
         self._clock = NodeClock()
+        self._memory = Memory(config.limits.memory_bytes_max, self._clock)
+        self._config = fitted(config, self._memory.limit_bytes)
         self._stopping = asyncio.Event()
         self._draining = False
+        self._opened = False
+        """The log has been recovered."""
         self._disk = OsDisk()
         self._files_max = open_files.raise_limit()
+        self._open_states = OpenStates(open_files.open_states_max(self._files_max), map_large_blocks)
         self._certificates = Certificates(config.tls, self._clock)
 
     def reload(self) -> None:
@@ -104,6 +138,12 @@ class NodeProcess:
 
     async def run(self) -> None:
         """Raises: `RaftCacheError` with what to do, where the node cannot start."""
+        try:
+            await self._run()
+        except _LogLost:
+            await self._run()
+
+    async def _run(self) -> None:
         config = self._config
         data = DataDirectory.open(
             self._disk,
@@ -111,9 +151,19 @@ class NodeProcess:
             process_id=os.getpid(),
             new_node_id=lambda: NodeId(secrets.randbits(62) + 1),
             realm=config.node.realm,
+            start_over=True,
         )
         try:
+            self._old_data = OldData(self._disk, data.path)
             await self._serve(data)
+        except Corruption as damage:
+            if self._opened or not replaceable(self._disk, data):
+                raise
+            try:
+                data.lives.renounce(damage.message)
+            except OSError:
+                raise damage from None
+            raise _LogLost from damage
         finally:
             data.close()
 
@@ -121,7 +171,7 @@ class NodeProcess:
         config, clock = self._config, self._clock
         name = config.node.name or socket.gethostname()
         reporting = open_reporting(config, clock, data.identity.node, name)
-        home = DiskHome(self._disk, data, WalConfig(segment_bytes=config.storage.segment_bytes), reporting.fatal)
+        home = DiskHome(self._disk, data, wal_config(config), reporting.fatal)
         scheduler = LoopScheduler(
             asyncio.get_running_loop(), lambda error: reporting.fatal(f"{type(error).__name__}: {error}")
         )
@@ -143,6 +193,9 @@ class NodeProcess:
                     try:
                         entry = self._entry(data.identity.node, name, peer)
                         handler.host = self._build_host(entry, data, home, network, scheduler, reporting)
+                        _report_start(data, entry, reporting.observer)
+                        tasks.create_task(self._old_data.watch(handler.host, self._stopping), name="old data")
+                        tasks.create_task(self._copy_events(), name="event copies")
                         await self._serve_cluster(handler.host, network, peer, reporting)
                     finally:
                         await network.aclose()
@@ -158,7 +211,7 @@ class NodeProcess:
         else:
             reporting.observer.event("node_stopped")
         finally:
-            reporting.log.close()
+            reporting.close()
 
     def _local_node(self, data: DataDirectory, handler: HostHandler, reporting: Reporting) -> LocalNode:
         """This node as other nodes see it."""
@@ -180,9 +233,16 @@ class NodeProcess:
 
     def _entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> DirectoryNode:
         """This node as the directory should have it. `peer` is where it listens, also where the setting says port 0."""
-        listen = self._config.listen
+        listen, labels = self._config.listen, self._config.node
         return DirectoryNode(
-            node, name, listen.advertise_peer or format_address(peer), listen.advertised_client, listen.advertised_admin
+            node,
+            name,
+            listen.advertise_peer or format_address(peer),
+            listen.advertised_client,
+            listen.advertised_admin,
+            zone=labels.zone,
+            rack=labels.rack,
+            host=labels.host,
         )
 
     def _build_host(
@@ -202,7 +262,7 @@ class NodeProcess:
             return lmdb_state_store(
                 data.replica_directory(replica),
                 post=loop.call_soon_threadsafe,
-                lmdb_config=LmdbConfig(map_bytes=config.storage.map_bytes),
+                lmdb_config=LmdbConfig(map_bytes=config.storage.map_bytes, open_states=self._open_states),
                 config=StateConfig(free_bytes_min=config.storage.disk_free_bytes_min),
                 disk=self._disk,
             )
@@ -216,12 +276,37 @@ class NodeProcess:
             scheduler=scheduler,
             open_state=open_state,
             disk_free=lambda: self._disk.free_bytes(data.path),
+            cores=usable_cores(),
+            cpu_ns=time.process_time_ns,
+            memory_free=self._memory.free_bytes,
             fatal=reporting.fatal,
             observer=reporting.observer,
             tracer=reporting.tracer,
+            realm=config.node.realm,
         )
-        notices = self._certificates.notices
-        return Host(surroundings, home, entry=entry, version=VERSION, build=BUILD, notices=notices)
+        siblings = self._seat.siblings() if self._seat else []
+        notices = partial(self._notices, reporting)
+        host = Host(surroundings, home, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
+        examination = Examination(config, self._clock, self._memory, self._certificates)
+        examine = partial(examination.on_asked, host, lambda: render(reporting.metrics.registry)[1])
+        host.answer(KIND_EXAMINE, as_document(examine))
+        self._event_copies = EventCopies(host, reporting.journal)
+        return host
+
+    def _notices(self, reporting: Reporting) -> dict[str, Any]:
+        certificates = self._certificates.notices()
+        problems = dict.fromkeys(certificates["problems"], "certificate_expired")
+        notices = dict.fromkeys(certificates["notices"], "certificate_expires")
+        notices |= dict.fromkeys(self._old_data.notices(), "old_data")
+        since = reporting.onsets.since_ms | {"certificate_expired": self._certificates.first_end_ms()}
+        return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
+
+    async def _copy_events(self) -> None:
+        while not self._stopping.is_set():
+            self._event_copies.tick()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._stopping.wait()
 
     async def _serve_cluster(
         self, host: Host, network: PeerNetwork, peer: tuple[str, int], reporting: Reporting
@@ -236,15 +321,13 @@ class NodeProcess:
                 shard_metrics_max=config.telemetry.shard_metrics_max,
             )
         )
-        admin = admin_http.AdminServer(
-            admin_http.Pages(
-                metrics=lambda accept: render(metrics.registry, accept),
-                ready=lambda: checks(host, draining=self._draining),
-                version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
-            )
-        )
+        sampler = KeySampler(host, random.Random(secrets.randbits(64)))
+        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, Recorder(host, metrics, sampler).end_window)
+        console = Console(host, Access(config))
+        admin = admin_http.AdminServer(self._pages(host, reporting, console))
         admin_address = await listening("listen.admin", config.listen.admin, admin.start)
         ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, host.tick)
+        sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
         lag = LoopLag(
             metrics.loop_lag,
             clock.monotonic_ns,
@@ -253,6 +336,7 @@ class NodeProcess:
         )
         try:
             host.open()
+            self._opened = True
             # What recovery built lives as long as the process: the garbage collector may skip it.
             gc.collect()
             gc.freeze()
@@ -262,46 +346,69 @@ class NodeProcess:
             if for_clients < config.limits.connections_max:
                 observer.event("few_files", files=self._files_max, for_clients=for_clients)
             health = Health(SERVICES)
-            fronts = fronts_of(config, host, clock, reporting, health, descriptors_max=for_clients)
+            of_host = self._seat.host.listen if self._seat else None
+            fronts, shared = fronts_of(
+                config, host, clock, reporting, health, node=sampler, descriptors_max=for_clients, shared=of_host
+            )
             addresses = await fronts.start(self._certificates.client)
+            await self._share(host, shared)
             ticker.start()
+            sweeper.start()
             lag.start()
-            self._certificates.watch(lambda: self._take_up_certificates(network, fronts), observer.event)
+            windows.start()
+            self._certificates.watch(lambda: self._take_up_certificates(network, fronts, shared), observer.event)
             addresses |= {"peer": peer, "admin": admin_address}
             observer.event("node_started", **{name: format_address(address) for name, address in addresses.items()})
-            systemd.notify(systemd.READY)
-            alive = systemd.watchdog_seconds()
-            watchdog = Ticker(clock, int(alive * NS_PER_SECOND), _alive) if alive is not None else None
-            if watchdog is not None:
-                watchdog.start()
+            systemd.tell_ready()
             self._on_ready(addresses)
-            await self._tell_health(host, health)
+            await self._tell_health(host, health, shared)
             systemd.notify(systemd.STOPPING)
-            await self._shut_down(host, health, fronts, observer)
+            await self._shut_down(host, health, fronts, observer, shared=shared)
         finally:
             self._certificates.stop()
             ticker.stop()
+            sweeper.stop()
             lag.stop()
+            windows.stop()
+            console.close()
             if host.engine is not None:
                 host.engine.close()
             await admin.stop()
 
+    def _pages(self, host: Host, reporting: Reporting, console: Console) -> admin_http.Pages:
+        return admin_http.Pages(
+            metrics=lambda accept: render(reporting.metrics.registry, accept),
+            ready=lambda: checks(host, draining=self._draining),
+            version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
+            others=console if self._config.console.enabled else admin_http.not_found,
+        )
+
     def _sample(self, host: Host, network: PeerNetwork, log: Logging) -> NodeSample:
         node = sample(host, network, self._disk.free_bytes(self._config.node.data_dir))
+        node.memory_limit_bytes, node.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
         node.log_lines_lost = log.lost
         node.certificate_expiries = {
             port: expiry.ends.timestamp() for port, expiry in self._certificates.expiries.items()
         }
         return node
 
-    def _take_up_certificates(self, network: PeerNetwork, fronts: Fronts) -> None:
+    def _take_up_certificates(self, network: PeerNetwork, *fronts: Fronts) -> None:
         if self._certificates.peer is not None:
             network.reload_tls(self._certificates.peer)
         if self._certificates.client is not None:
-            fronts.reload_tls(self._certificates.client)
+            for each in fronts:
+                each.reload_tls(self._certificates.client)
 
-    async def _tell_health(self, host: Host, health: Health) -> None:
-        """Keeps gRPC's health as it is, until the node is told to stop.
+    async def _share(self, host: Host, shared: Fronts) -> None:
+        """Listens at the host's addresses while the node is a member: any other would refuse its share of the clients."""
+        wanted = self._first_contact if host.engine is None else not host.outside()
+        if wanted and not shared.open:
+            await shared.start(self._certificates.client)
+        elif shared.open and not wanted:
+            await shared.stop(FRONT_GRACE_SECONDS)
+
+    async def _tell_health(self, host: Host, health: Health, shared: Fronts) -> None:
+        """Keeps gRPC's health and the shared ports up to date, until the node is told to stop.
 
         The services are healthy in any cluster: with one shard down, requests for the others still pass through here.
         Readiness is /readyz.
@@ -309,15 +416,19 @@ class NodeProcess:
         while not self._stopping.is_set():
             ready = all(check.ok for check in checks(host, draining=self._draining))
             health.set(serving=host.engine is not None, ready=ready)
+            await self._share(host, shared)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):
                     await self._stopping.wait()
         health.set(serving=False, ready=False)
 
-    async def _shut_down(self, host: Host, health: Health, fronts: Fronts, observer: TelemetryObserver) -> None:
-        """Leaderships first, while everything still works; then the fronts; the rest is the caller's `finally`."""
+    async def _shut_down(
+        self, host: Host, health: Health, fronts: Fronts, observer: TelemetryObserver, *, shared: Fronts
+    ) -> None:
+        """Shared ports and leaderships first, while everything still works; then the fronts; the rest is the caller's `finally`."""
         self._draining = True
         observer.event("node_draining")
+        await shared.stop(FRONT_GRACE_SECONDS)
         engine = host.engine
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
@@ -327,13 +438,20 @@ class NodeProcess:
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
                 left = engine.leaderships.drain()
             observer.event("node_drained", led=led, left=left)
+            self._event_copies.tick()
         health.shut_down()
         await fronts.stop(FRONT_GRACE_SECONDS)
 
 
-def _alive() -> None:
-    # From the loop, so that a stalled one is found by the supervisor.
-    systemd.notify(systemd.ALIVE)
+def _report_start(data: DataDirectory, entry: DirectoryNode, observer: TelemetryObserver) -> None:
+    for path in data.damaged:
+        observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
+    if data.started_over:
+        advice = (
+            "if this node has its old name and peer address, the cluster fills it again. Otherwise, unless the old node still runs: "
+            f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache recover`"
+        )
+        observer.event("directory_set_aside", reason=data.started_over, advice=advice)
 
 
 def main_loop(process: NodeProcess) -> None:

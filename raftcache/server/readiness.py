@@ -1,11 +1,13 @@
 """What readiness means: /readyz shows these checks, and gRPC's health service sums them up."""
 
 from raftcache.node.host import Host
+from raftcache.node.succession import being_refilled
 from raftcache.server.admin_http import Check
+from raftcache.telemetry.events import without_keys
 
 
 def checks(host: Host, *, draining: bool) -> list[Check]:
-    """A node is ready when it is in a cluster and not draining, and every replica here works and knows a leader."""
+    """A node is ready when it is in a cluster and not draining, and every replica here works, knows a leader and has caught up."""
     engine, outside = host.engine, host.outside()
     found = [
         Check("cluster", not outside, outside),
@@ -13,10 +15,15 @@ def checks(host: Host, *, draining: bool) -> list[Check]:
     ]
     if engine is None:
         return found
-    stopped = [f"shard {shard}: {reason}" for shard, reason in engine.lifecycle.not_serving()]
+    stopped = [f"shard {shard}: {without_keys(reason)}" for shard, reason in engine.lifecycle.not_serving()]
     leaderless = ", ".join(map(str, engine.lifecycle.leaderless()))
     found.append(Check("replicas", not stopped, "; ".join(stopped)))
     found.append(Check("leaders", not leaderless, f"no leader known: {leaderless}" if leaderless else ""))
+    # Orchestrators stop the next node as soon as this one is ready.
+    behind = ", ".join(map(str, engine.lifecycle.catching_up()))
+    found.append(Check("caught_up", not behind, f"catching up: {behind}" if behind else ""))
+    if being_refilled(engine.directory, host.node):
+        found.append(Check("refilled", False, "its lost replicas are being rebuilt: see `raftcache ops list`"))
     found.append(Check("disk", not engine.room.refusing, engine.room.refusing))
     # Every node that holds such a shard says this. None is less ready for it: reads, deletes and other shards go on.
     found.append(Check("space", True, "; ".join(r.full for r in engine.replicas.values() if r.full)))

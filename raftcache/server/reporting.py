@@ -1,5 +1,6 @@
-"""How a node tells of itself: log, metrics and traces."""
+"""How a node tells of itself: log, journal, metrics and traces."""
 
+import secrets
 import traceback
 from dataclasses import dataclass
 from typing import NoReturn
@@ -7,10 +8,13 @@ from typing import NoReturn
 from raftcache.clock import Clock
 from raftcache.config.settings import Config
 from raftcache.ids import NodeId
-from raftcache.storage.disk import exit_process
+from raftcache.server.journal_file import JournalFile
+from raftcache.storage.disk import OsDisk, exit_process
+from raftcache.telemetry.journal import Journal
 from raftcache.telemetry.logging import Logging, StandardError
 from raftcache.telemetry.metrics import Metrics
 from raftcache.telemetry.observer import TelemetryObserver
+from raftcache.telemetry.onsets import Onsets
 from raftcache.telemetry.tracing import Tracer, make_tracer
 
 
@@ -22,11 +26,20 @@ class Reporting:
     metrics: Metrics
     observer: TelemetryObserver
     tracer: Tracer
+    onsets: Onsets
+    journal: Journal
+    journal_file: JournalFile
+
+    def close(self) -> None:
+        """Writes what is left of journal and log."""
+        self.journal_file.close()
+        self.log.close()
 
     def fatal(self, reason: str) -> NoReturn:
         """Ends the process at once: going on could lose or invent data."""
         self.observer.event("node_fatal", reason=reason)
         self.log.flush()
+        self.journal_file.close()
         exit_process(reason)
 
     def client_refused(self, address: str, certificate: str, reason: str) -> None:
@@ -59,4 +72,8 @@ def open_reporting(config: Config, clock: Clock, node: NodeId, name: str) -> Rep
         otlp_endpoint=telemetry.otlp_endpoint,
         attributes=fields,
     )
-    return Reporting(log, metrics, TelemetryObserver(metrics, log), tracer)
+    onsets, journal = Onsets(clock.wall_ms), Journal(node, name, clock.wall_ms, run=secrets.token_hex(6))
+    journal_file = JournalFile(OsDisk(), config.node.data_dir, journal)
+    journal_file.open()
+    observer = TelemetryObserver(metrics, log, (onsets.record, journal.record))
+    return Reporting(log, metrics, observer, tracer, onsets, journal, journal_file)

@@ -4,6 +4,7 @@ The protocol is one datagram of `KEY=value` lines to the socket that NOTIFY_SOCK
 nobody listens, and every call does nothing.
 """
 
+import asyncio
 import os
 import socket
 from collections.abc import Mapping
@@ -27,6 +28,18 @@ def notify(*lines: str, environ: Mapping[str, str] | None = None) -> bool:
         # systemd is not there, or its queue is full. The service goes on; the watchdog's next sign comes soon.
         return False
     return True
+
+
+def tell_ready() -> None:
+    """Sends `READY`, and from then on `ALIVE`. That comes from the event loop, so that systemd finds a stalled one."""
+
+    def tell_alive(seconds: float) -> None:
+        notify(ALIVE)
+        asyncio.get_running_loop().call_later(seconds, tell_alive, seconds)
+
+    notify(READY)
+    if (seconds := watchdog_seconds()) is not None:
+        tell_alive(seconds)
 
 
 def watchdog_seconds(environ: Mapping[str, str] | None = None) -> float | None:

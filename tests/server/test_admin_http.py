@@ -5,7 +5,7 @@ import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from hypothesis import given, settings
@@ -340,3 +340,22 @@ async def until(condition: Callable[[], bool], pause: Callable[[float], Awaitabl
     """Let the loop run until `condition` holds; the test's own timeout is the bound."""
     while not condition():
         await pause(0.001)
+
+
+async def test_answers_keep_their_order_behind_a_late_one() -> None:
+    """Probes pass meanwhile, and a caller who leaves does not take the shared answer along."""
+    late = asyncio.get_running_loop().create_future()
+    asked = asyncio.Semaphore(0)
+    async with running() as port:
+        port.server.pages = replace(port.server.pages, others=lambda _: asked.release() or late)
+        patient, hasty, probe = [await port.open() for _ in range(3)]
+        for client in (patient, hasty):
+            client.send(b"GET /late HTTP/1.1\r\nHost: x\r\n\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
+            await asked.acquire()
+        await hasty.close()
+        assert 200 == (await probe.get("/livez"))[0]
+        late.set_result(admin_http.Response(200, b"late"))
+        assert [b"late", b"ok\n"] == [(await patient.response())[2] for _ in range(2)]
+        assert 200 == (await patient.get("/livez"))[0]
+        await patient.close()
+        await probe.close()

@@ -1,0 +1,116 @@
+"""What a supervisor decides and shows; `integration/test_hosts.py` runs it."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftcache.config.settings import Config, Listen, Node
+from raftcache.server.admin_http import Request
+from raftcache.server.host_pages import HostPages, host_checks, merge_metrics
+from raftcache.server.supervisor import next_pause
+from tests.support.ports import free_port
+
+READY = "ready\n"
+OUTSIDE = "[-] cluster: this node does not belong to a cluster yet\nnot ready\n"
+LEADERLESS = "[-] leaders: no leader known: 3\nnot ready\n"
+
+STALLS = """
+import asyncio, signal
+from raftcache.server import supervisor
+
+async def stall():
+    supervisor.STALL_SECONDS = 1
+    supervisor.follow_supervisor(print)
+    signal.pause()
+
+asyncio.run(stall())
+"""
+ONE_HANGS = """
+import asyncio, signal, sys
+from raftcache.config.settings import Config, Listen, Node
+from raftcache.server import supervisor
+
+supervisor.STALL_SECONDS = 0.1
+config = Config(node=Node(name="h", processes=2, data_dir=sys.argv[1]), listen=Listen(admin=f"127.0.0.1:{sys.argv[2]}"))
+node = ["/bin/sh", "-c", "[ $0 = 2 ] && echo raftcache.ready; exec cat"]
+asyncio.run(supervisor.Supervisor(config, node, lambda _: signal.raise_signal(signal.SIGTERM)).run())
+"""
+
+
+def test_pauses_double_up_to_a_limit_until_a_node_is_steady() -> None:
+    """A node that fails a second after each start is not restarted in a tight loop."""
+    assert [0.25, 0.5, 30, 30] == [next_pause(last, served_seconds=1) for last in (0, 0.25, 16, 30)]
+    assert 0.25 == next_pause(30, served_seconds=60)
+
+
+@pytest.mark.long
+def test_a_stalled_node_is_ended() -> None:
+    """It would keep its share of the host's connections waiting."""
+    with subprocess.Popen([sys.executable, "-c", STALLS], stdin=subprocess.PIPE) as node:
+        assert -signal.SIGALRM == node.wait()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "ready"),
+    [
+        (READY, READY, True),
+        (READY, OUTSIDE, True),
+        (OUTSIDE, OUTSIDE, False),
+        (READY, LEADERLESS, False),
+        (READY, "", False),
+    ],
+)
+def test_a_host_is_ready_when_its_members_are(first: str, second: str, ready: bool) -> None:
+    """A node that has yet to join does not hold a rolling update up."""
+    assert ready == all(check.ok for check in host_checks({"h.1": first, "h.2": second}))
+
+
+def test_metrics_are_merged_by_family() -> None:
+    """A node that does not answer is down, as if Prometheus had scraped it."""
+    text = '# HELP x Some x.\n# TYPE x gauge\nx{why="a b"} 2.0\n'
+    assert [
+        "# TYPE up gauge",
+        'up{instance="h:1"} 1',
+        'up{instance="h:2"} 0',
+        'up{instance="h:3"} 1',
+        "# HELP x Some x.",
+        "# TYPE x gauge",
+        'x{why="a b",instance="h:1"} 2.0',
+        'x{why="a b",instance="h:3"} 2.0',
+    ] == merge_metrics({"h:1": text, "h:2": "", "h:3": text}).splitlines()
+
+
+def pages_of(node_port: int) -> HostPages:
+    listen = Listen(admin=f"127.0.0.1:{node_port - Listen().port_step}")
+    return HostPages(Config(node=Node(name="h"), listen=listen), lambda: ["h.1"])
+
+
+def test_a_redirect_keeps_the_callers_name_for_the_host() -> None:
+    """The advertised one may mean nothing there."""
+    answer = pages_of(7412)(Request(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
+    assert (("Location", "http://db:7412/"),) == answer.headers
+
+
+async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
+    """Half a line would make Prometheus refuse the series of all nodes."""
+
+    async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\nConnection: close\r\n\r\nraftca")
+        writer.close()
+
+    async with await asyncio.start_server(die, "127.0.0.1", 0) as node:
+        port = node.sockets[0].getsockname()[1]
+        answer = await pages_of(port)(Request(b"GET", b"/metrics", b"", "", keep_alive=False))
+    assert [f'up{{instance="127.0.0.1:{port}"}} 0'] == answer.body.decode().splitlines()[1:]
+
+
+def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Path) -> None:
+    """The host reports that it is ready with the other one."""
+    command = [sys.executable, "-c", ONE_HANGS, str(tmp_path), str(free_port())]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    assert "host_started" in done.stderr
