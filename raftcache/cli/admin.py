@@ -25,7 +25,7 @@ from raftcache.client.ops import Method
 from raftcache.client.options import Options
 from raftcache.client.steps import ClientCall
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import OutcomeUnknown, Unavailable
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
     from raftcache.cli.options import Target
@@ -44,11 +44,11 @@ Value = TypeVar("Value")
 class AdminClient:
     """Asks the nodes of one cluster, in turn. A context manager."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, cluster: int = 0) -> None:
         require_cluster(target)
         self._target = target
         self._endpoints = list(target.endpoints)
-        self._cluster = ""
+        self._cluster = str(cluster or "")
         """Which one is meant; empty until a node has said it."""
         self._clock = SystemClock()
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
@@ -67,9 +67,9 @@ class AdminClient:
         """Until the deadline; never negative."""
         return max(0.0, (self._deadline_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
 
-    def when_started(self, ask: Callable[[], Value]) -> Value:
+    def when_started(self, ask: Callable[[], Value], longer_seconds: float = 0.0) -> Value:
         """What `ask` returns; it is called again while a node does not answer that may be starting. Raises: as `ask` in the end."""
-        give_up = max(0.0, self.seconds_left - STARTING_SECONDS)
+        give_up = max(0.0, self.seconds_left - STARTING_SECONDS - longer_seconds)
         while True:
             try:
                 return ask()
@@ -96,6 +96,10 @@ class AdminClient:
         """Takes a node in."""
         return self._change("JoinNode", request, admin_pb2.JoinNodeResponse)
 
+    def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
+        """Gives a node a successor."""
+        return self._change("ReplaceNode", request, admin_pb2.ReplaceNodeResponse)
+
     def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
         """Lets a node go."""
         return self._change("RemoveNode", request, admin_pb2.RemoveNodeResponse)
@@ -103,6 +107,22 @@ class AdminClient:
     def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
         """Begins a change of a shard's members."""
         return self._change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
+
+    def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
+        """Files an op for some nodes."""
+        return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
+
+    def ops(self, *, ended: bool) -> list[admin_pb2.Op]:
+        """The open ops, or the history."""
+        return list(self._read("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops)
+
+    def op(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
+        """The op with this number or key, if there is one."""
+        return self._read("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
+
+    def cancel_op(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
+        """Stops an op."""
+        return self._change("CancelOp", request, admin_pb2.CancelOpResponse).op
 
     def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         """Hands a shard's lead over."""
@@ -136,6 +156,22 @@ class AdminClient:
         request = admin_pb2.ListNamespacesRequest(name=name)
         return list(self._read("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
 
+    def look(self, name: str, request: Message, response: type[Response]) -> Response:
+        """A call that changes nothing. It has the whole timeout to itself, and each node is asked once."""
+        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        return self._read(name, request, response)
+
+    def insist(self, name: str, request: Message, response: type[Response]) -> Response:
+        """One of the many calls of a long command. It has the whole timeout to itself, and is repeated while that may help."""
+        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        while True:
+            try:
+                return self._read(name, request, response)
+            except Failure:
+                if self.seconds_left <= 2 * STARTING_PAUSE_SECONDS:
+                    raise
+            time.sleep(STARTING_PAUSE_SECONDS)
+
     # --- Asking -------------------------------------------------------------------------------------------------------
 
     def _read(self, name: str, request: Message, response: type[Response]) -> Response:
@@ -161,7 +197,7 @@ class AdminClient:
         """
         failed: list[CallFailure] = []
         for endpoint in self._endpoints:
-            answer = self._ask(endpoint, name, request, response, self.seconds_left)
+            answer = self._ask_patiently(endpoint, name, request, response)
             if not isinstance(answer, CallFailure):
                 return answer
             if answer.timed_out and not answer.definite:
@@ -172,6 +208,19 @@ class AdminClient:
                 raise answer.error
             failed.append(answer)
         raise self._nobody(failed)
+
+    def _ask_patiently(
+        self, endpoint: str, name: str, request: Message, response: type[Response]
+    ) -> Response | CallFailure:
+        """A node waits only some seconds for the catalog. It is asked again while there is time for its definite answer."""
+        while True:
+            seconds = self.seconds_left
+            answer = self._ask(endpoint, name, request, response, seconds)
+            took = seconds - self.seconds_left
+            expired = isinstance(answer, CallFailure) and answer.reason == DeadlineExpired.reason
+            if not expired or self.seconds_left < took + ANSWER_SECONDS_MAX:
+                return answer
+            time.sleep(STARTING_PAUSE_SECONDS)
 
     def _ask(
         self, endpoint: str, name: str, request: Message, response: type[Response], seconds: float

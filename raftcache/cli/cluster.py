@@ -10,7 +10,7 @@ from raftcache.cli.output import JSON, output_option, write_json
 def cluster() -> None:
     """Change settings of the whole cluster.
 
-    All nodes share them, unlike those in a node's file (`raftcache config`). `raftcache status` shows what is on.
+    All nodes share them, unlike those in a node's file (`raftcache config`). `raftcache status` shows those that were changed.
     """
 
 
@@ -27,7 +27,19 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     when it goes on.
 
     \b
+    heal                  on    rebuild dead nodes' replicas elsewhere
+    heal.after            10m   a node that is silent so long is dead
+    heal.limit            40%   hold still while more nodes are silent
+    balance               on    spread and level replicas
+    balance.leaders       on    level leaders; relieve nodes that lag
+    balance.after         1m    wait after a node came or an operator acted
+    balance.pin           24h   leave shards alone that were moved by hand
+    ops.moves-max         8     replicas that move at once; 0 pauses
+    ops.bytes-per-second  0     limit of their snapshots; 0: none
+
+    \b
     raftcache cluster set read-leases on
+    raftcache cluster set heal.after 30m
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.admin import AdminClient

@@ -3,12 +3,12 @@
 Nodes are named by people and numbered by the cluster. Commands take both, and show both.
 """
 
-import re
-from collections.abc import Iterable
-
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.exits import Exit, Failure
+from raftcache.cli.findings_view import finding_document, findings_of, findings_text
+from raftcache.cli.op_view import op_document, ops_text
 from raftcache.cli.output import Document, table
+from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 32
 """In `status`; with more, only those that need attention. `shard list` shows all."""
@@ -31,6 +31,16 @@ def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
             f"{len(named)} nodes have the name {text!r}", code=Exit.USAGE, hint=f"name it by its id: {listed}"
         )
     raise Failure(f"the cluster has no node {text!r}", code=Exit.NOT_FOUND, hint=f"there are {listed}")
+
+
+def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
+    """All nodes of the host with this label, else the one that `find_node` finds. Raises: `Failure`."""
+    hosted = [node for node in cluster.nodes if text and node.host == text]
+    named = [node for node in cluster.nodes if text in (node.name, str(node.node))]
+    if hosted and named and hosted != named:
+        listed = ", ".join(dict.fromkeys(f"{node.name} ({node.node})" for node in named + hosted))
+        raise Failure(f"{text!r} is both a node and a host", code=Exit.USAGE, hint=f"name nodes by their ids: {listed}")
+    return sorted(hosted, key=lambda node: (len(node.name), node.name)) or [find_node(cluster, text)]
 
 
 def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
@@ -69,29 +79,17 @@ def status_text(cluster: Cluster) -> str:
     heading = f"cluster {cluster.cluster}: {health}; {_tolerance(tolerance)}"
     if cluster.feature_level:
         heading += f"; feature level {cluster.feature_level}"
-    heading += "".join(f"; {name} {value}" for name, value in sorted(cluster.settings.items()) if value != "off")
+    changed = sorted(cluster.settings.items() - {("read-leases", "off")})  # nodes state no other default
+    heading += "".join(f"; {name} {value}" for name, value in changed)
     shown = list(cluster.shards)
     rest = ""
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = [shard for shard in shown if needs_attention(shard)]
         rest = f"\n{len(cluster.shards) - len(shown)} more shards with a leader and nothing to do: raftcache shard list"
-    parts = [heading, nodes_text(cluster)]
+    parts = [heading, nodes_text(cluster), *([ops_text(cluster.ops)] if cluster.ops else [])]
     parts.append((shards_text(cluster, shown) if shown else "") + rest)
-    for heading, found in (("problems:", cluster.problems), ("soon:", cluster.notices)):
-        if found:
-            parts.append("\n".join([heading, *(f"  {each}" for each in _together(found))]))
+    parts += findings_text(cluster)
     return "\n\n".join(part.strip("\n") for part in parts)
-
-
-def _together(found: Iterable[str]) -> list[str]:
-    """One line for what many shards have in common: a full disk is the trouble of all that it holds."""
-    alike: dict[str, list[str]] = {}
-    for text in found:
-        alike.setdefault(re.sub(r"^shard \d+", "", text), []).append(text)
-    return [
-        first + (f" (and {len(more)} more shard{'s'[: len(more) > 1]})" if more else "")
-        for first, *more in alike.values()
-    ]
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
@@ -114,17 +112,19 @@ def nodes_text(cluster: Cluster) -> str:
         (
             node.name,
             node.node,
-            "up" if node.alive else "DOWN",
+            ("up" if node.alive else "DOWN") + ("" if node.state in ("", "active") else f",{node.state}"),
             _version(node),
             node.replicas,
             node.leaders,
             "voter" if node.catalog_voter else "-",
             node.client_address,
             node.peer_address,
+            ",".join(f"{label}={value}" for label in LABELS if (value := getattr(node, label))),
         )
         for node in sorted(cluster.nodes, key=lambda each: (each.name, each.node))
     ]
-    headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS")
+    labels = "LABELS" if any(row[-1] for row in rows) else ""
+    headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", labels)
     return table(headings, rows, right=frozenset({4, 5}))
 
 
@@ -177,8 +177,10 @@ def status_document(cluster: Cluster) -> Document:
         "settings": dict(sorted(cluster.settings.items())),
         "problems": list(cluster.problems),
         "notices": list(cluster.notices),
+        "findings": [finding_document(finding) for finding in findings_of(cluster)],
         "nodes": [node_document(node) for node in cluster.nodes],
         "shards": [shard_document(cluster, shard) for shard in cluster.shards],
+        "ops": [op_document(op) for op in cluster.ops],
     }
 
 
@@ -188,6 +190,8 @@ def node_document(node: admin_pb2.Node) -> Document:
         "node": str(node.node),
         "name": node.name,
         "alive": node.alive,
+        "state": node.state or "active",
+        **{label: getattr(node, label) or None for label in LABELS},
         "version": node.version,
         "build": node.build or None,
         "feature_level": node.feature_level,

@@ -37,6 +37,7 @@ from raftcache.cli.ttl_options import ttl_options, ttl_value
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
+    from raftcache.cli.plain_client import PlainClient
     from raftcache.client import CasResult, Client, Entry, PutResult
     from raftcache.client.expiry import Ttl
     from raftcache.client.options import Consistency
@@ -50,12 +51,12 @@ SHOWN_BYTES_MAX = 200
 """Of a value in a message."""
 
 
-kept_clients: "dict[tuple[Target, Consistency], Client] | None" = None
+kept_clients: "dict[tuple[Target, Consistency], PlainClient] | None" = None
 """Those that `raftcache shell` has for its next commands: a session, and the way to the cluster, are worth more than one write.
 None: every command has its own."""
 
 
-def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
+def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[PlainClient]":
     """A client of the target's cluster. Raises: `Failure` where none runs.
 
     It asks the endpoints that were named and no others: the nodes' own addresses may mean nothing from here, as in front of

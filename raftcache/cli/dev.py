@@ -16,6 +16,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
@@ -55,6 +56,7 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--base-port", type=click.IntRange(1024, 65_000), help="Client port of the first node.  [default: 7400]")
 @click.option("--random-ports", is_flag=True, help="Use any free ports.")
+@click.option("--redis", is_flag=True, help="Also open ports for Redis clients and Redis Cluster clients.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, deleted at the end (default).")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` ends it.")
 @click.option("--tag", help=f"Name of the cluster, to run several.  [default: {DEFAULT_TAG}]")
@@ -73,6 +75,7 @@ def dev(
     data_dir: Path | None,
     base_port: int | None,
     random_ports: bool,
+    redis: bool,
     ephemeral: bool,
     detach: bool,
     tag: str | None,
@@ -89,6 +92,7 @@ def dev(
     raftcache dev                              three nodes, eight shards, temporary data
     raftcache dev --data-dir ./mycluster       keeps the data; the same command starts from it again
     raftcache dev --detach --random-ports      for scripts and tests
+    raftcache dev --redis                      then: redis-cli -p 7403, or redis-cli -c -p 7404
     raftcache dev kill 2                       kill -9 of one node; the others go on
     raftcache dev start 2                      start it again with its data
     raftcache dev logs 2 -f                    follow its log
@@ -101,30 +105,22 @@ def dev(
         raise click.UsageError("--ephemeral deletes its data at the end and --data-dir keeps it: choose one")
     if random_ports and base_port is not None:
         raise click.UsageError("--random-ports and --base-port exclude each other")
-    wanted = Wanted(nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG)
+    wanted = Wanted(nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis)
     _run(wanted, detach=detach, ready_file=ready_file, output=output)
 
 
+@dataclass(frozen=True, slots=True)
 class Wanted:
     """What was asked for on the command line; None = not said."""
 
-    def __init__(
-        self,
-        nodes: int | None,
-        shards: int | None,
-        data_dir: Path | None,
-        base_port: int | None,
-        random_ports: bool,
-        settings: list[str],
-        tag: str,
-    ) -> None:
-        self.nodes = nodes
-        self.shards = shards
-        self.data_dir = data_dir
-        self.base_port = base_port
-        self.random_ports = random_ports
-        self.settings = settings
-        self.tag = tag
+    nodes: int | None
+    shards: int | None
+    data_dir: Path | None
+    base_port: int | None
+    random_ports: bool
+    settings: list[str]
+    tag: str
+    redis: bool = False
 
 
 # --- Starting -----------------------------------------------------------------------------------------------------
@@ -220,6 +216,8 @@ def _new_cluster(wanted: Wanted) -> DevCluster:
             nodes=[dev_cluster.new_node(number, triple) for number, triple in enumerate(ports, 1)],
         )
     cluster.settings = wanted.settings
+    if wanted.redis:
+        dev_cluster.add_redis_ports(cluster.nodes, random=wanted.random_ports)
     dev_cluster.require_free(cluster.nodes)
     if wanted.data_dir is None:
         cluster.directory = Path(tempfile.mkdtemp(prefix=f"raftcache-dev-{wanted.tag}-"))
@@ -279,6 +277,12 @@ def _again(shape: DevCluster, wanted: Wanted) -> DevCluster:
     return shape
 
 
+def _addresses(node: DevNode) -> dict[str, str]:
+    """By the heads of their columns."""
+    redis = {name.upper(): address for name, address in node.redis.items()}
+    return {"CLIENTS": node.client, **redis, "CONSOLE": f"http://{node.admin}/"}
+
+
 def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
     count = len(cluster.nodes)
     stop = "raftcache dev stop" + ("" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}")
@@ -288,8 +292,8 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
         if cluster.ephemeral
         else f"kept; `raftcache dev --data-dir {shlex.quote(str(cluster.directory))}` starts from it again"
     )
-    rows = [(node.name, node.client, f"http://{node.admin}/metrics") for node in cluster.nodes]
-    nodes = table(("NODE", "CLIENTS", "METRICS"), rows)
+    rows = [(node.name, *_addresses(node).values()) for node in cluster.nodes]
+    nodes = table(("NODE", *_addresses(cluster.nodes[0])), rows)
     others = [c.tag for c in dev_state.running_clusters() if c.tag != cluster.tag]
     lines = [
         f"raftcache {count} node{'s'[: count > 1]}, {cluster.shards} shard{'s'[: cluster.shards > 1]}, "
@@ -309,6 +313,8 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
         lines.append(f"    export RAFTCACHE_ENDPOINTS={','.join(node.client for node in cluster.nodes)}")
     tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
     effect = "the others go on" if count > 2 else "without a majority the cluster waits"
+    if redis := cluster.nodes[0].redis.get("redis"):
+        lines.append(f"    redis-cli -u redis://{redis} incr visits      # its keys are in --namespace redis-0")
     lines += [
         "    raftcache put greeting hello",
         "    raftcache get greeting",
@@ -415,10 +421,8 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
         click.echo(
             f"{cluster.tag}: {cluster.shards} shard{'s'[: cluster.shards > 1]}, {watched}, data {kept} in {cluster.directory}"
         )
-        rows = [
-            (node.name, node.state, _pid(node), node.client, f"http://{node.admin}/metrics") for node in cluster.nodes
-        ]
-        click.echo(table(("NODE", "STATE", "PID", "CLIENTS", "METRICS"), rows, right=frozenset({2})))
+        rows = [(node.name, node.state, _pid(node), *_addresses(node).values()) for node in cluster.nodes]
+        click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=frozenset({2})))
 
 
 def _is_watched(cluster: DevCluster) -> bool:
@@ -444,6 +448,7 @@ def _cluster_document(cluster: DevCluster) -> dict[str, object]:
                 "client": node.client,
                 "peer": node.peer,
                 "admin": node.admin,
+                **node.redis,
             }
             for node in cluster.nodes
         ],

@@ -17,7 +17,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,7 +45,7 @@ POLL_SECONDS = 0.05
 OWN_SECTIONS = ("node", "listen", "tls")
 """Of the settings: those that nobody else sets for a node of a development cluster."""
 LOG_LINES_SHOWN = 8
-RANDOM_PORTS = (10_000, 28_000)
+RANDOM_PORTS = (10_000, 20_000)
 """Below those that Linux gives to outgoing connections (from 32768): a node that was killed finds its ports free when it
 comes back."""
 
@@ -64,8 +64,7 @@ def ports_from(base: int, nodes: int) -> list[tuple[int, int, int]]:
 def require_free(nodes: Iterable[DevNode]) -> None:
     """Raises: `Failure` that names the first address in use."""
     for node in nodes:
-        for purpose, address in (("clients", node.client), ("peers", node.peer), ("metrics", node.admin)):
-            port = int(address.rpartition(":")[2])
+        for purpose, port in _ports_of(node).items():
             if not _is_free(port):
                 raise Failure(
                     f"port {port} ({node.name}, for {purpose}) is in use by another process",
@@ -74,12 +73,12 @@ def require_free(nodes: Iterable[DevNode]) -> None:
                 )
 
 
-def random_ports(nodes: int) -> list[tuple[int, int, int]]:
+def random_ports(nodes: int, taken: Collection[int] = ()) -> list[tuple[int, int, int]]:
     """Free ports, all different."""
     found: list[int] = []
     for _ in range(1000):
         port = RANDOM_PORTS[0] + secrets.randbelow(RANDOM_PORTS[1] - RANDOM_PORTS[0])
-        if port not in found and _is_free(port):
+        if port not in found and port not in taken and _is_free(port):
             found.append(port)
         if len(found) == 3 * nodes:
             return [(found[3 * n], found[3 * n + 1], found[3 * n + 2]) for n in range(nodes)]
@@ -90,6 +89,21 @@ def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
     """A node that was never started."""
     client, peer, admin = (f"{HOST}:{port}" for port in ports)
     return DevNode(f"n{number}", client, peer, admin)
+
+
+def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
+    """Gives each node the two ports behind its others, or any free ones. A node that has such ports keeps them."""
+    if random:
+        ports = random_ports(len(nodes), [port for node in nodes for port in _ports_of(node).values()])
+    else:
+        ports = ports_from(_ports_of(nodes[0])["metrics"] + 1, len(nodes))
+    for node, (standalone, cluster, _) in zip(nodes, ports, strict=True):
+        node.redis = node.redis or {"redis": f"{HOST}:{standalone}", "redis_cluster": f"{HOST}:{cluster}"}
+
+
+def _ports_of(node: DevNode) -> dict[str, int]:
+    addresses = {"clients": node.client, "peers": node.peer, "metrics": node.admin, **node.redis}
+    return {purpose: int(address.rpartition(":")[2]) for purpose, address in addresses.items()}
 
 
 def _is_free(port: int) -> bool:
@@ -119,6 +133,7 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
         f"listen.client={node.client}",
         f"listen.peer={node.peer}",
         f"listen.admin={node.admin}",
+        *(f"listen.{name}={address}" for name, address in node.redis.items()),
         "log.format=json",
         *cluster.settings,
     ]
@@ -323,6 +338,7 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
                 "client": node.client,
                 "peer": node.peer,
                 "admin": node.admin,
+                **node.redis,
                 "pid": node.process.pid if node.process is not None else None,
             }
             for node in cluster.nodes

@@ -39,6 +39,8 @@ class DevNode:
     admin: str
     process: ProcessIdentity | None = None
     """The last that was started; it may be gone."""
+    redis: dict[str, str] = field(default_factory=dict)
+    """With `--redis`: the addresses of those ports, by their names in `[listen]`."""
 
     @property
     def state(self) -> str:
@@ -213,6 +215,7 @@ def _encoded(cluster: DevCluster) -> dict[str, Any]:
                 "client": node.client,
                 "peer": node.peer,
                 "admin": node.admin,
+                "redis": node.redis,
                 "process": _encoded_process(node.process),
             }
             for node in cluster.nodes
@@ -235,7 +238,14 @@ def _decoded(document: dict[str, Any]) -> DevCluster:
         settings=document["settings"],
         supervisor=_decoded_process(document.get("supervisor")),
         nodes=[
-            DevNode(node["name"], node["client"], node["peer"], node["admin"], _decoded_process(node.get("process")))
+            DevNode(
+                node["name"],
+                node["client"],
+                node["peer"],
+                node["admin"],
+                _decoded_process(node.get("process")),
+                node.get("redis", {}),
+            )
             for node in document["nodes"]
         ],
     )

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from raftcache.client.channels import Channels
     from raftcache.client.http2_connection import NodeConnection
     from raftcache.client.options import Options
+    from raftcache.client.results import Entry
     from raftcache.client.steps import ClientCall
     from raftcache.client.sync_driver import SyncTransport
     from raftcache.client.thread_transport import ThreadTransport
@@ -58,6 +60,13 @@ class PlainClient(Client):
 
     def _new_transport(self) -> SyncTransport:
         return PlainTransport(self._options)
+
+    def scan_pages(self, prefix: bytes | None) -> Iterator[list[Entry]]:
+        """`scan`, for a caller that must know when each entry was fetched."""
+        from raftcache.client import calls
+
+        driver = self._here()
+        return map(driver.run, calls.scan(driver.core, prefix=prefix))
 
 
 class PlainTransport:

@@ -6,13 +6,14 @@ cluster alone: here a change is only named, and what became of it read back.
 
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.options import Target, patient, target_options
-from raftcache.cli.output import JSON, note, output_option, write_json
+from raftcache.cli.ops import Filing, filing_options, waiting
+from raftcache.cli.options import Target
+from raftcache.cli.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 if TYPE_CHECKING:
@@ -23,15 +24,13 @@ TELL_SECONDS = 5.0
 """How often a wait says again what it waits for."""
 CALL_SECONDS = 10.0
 """For one question to the cluster while the whole may take minutes."""
-WAIT_SECONDS = 600.0
-"""The default with --wait: a replica of some gigabytes is copied in minutes."""
 
 
 @click.group()
 def replicas() -> None:
     """Add, remove, move or promote one replica of a shard.
 
-    The command records the change and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
+    The command files an op and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
     up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6). NODE is a name or
     an id.
 
@@ -41,16 +40,6 @@ def replicas() -> None:
     """
 
 
-def _options(function: Any) -> Any:
-    """What all four take besides the nodes."""
-    decorated = target_options(output_option(function))
-    decorated = click.option("--wait", is_flag=True, help="Wait until the change is complete, by default up to 10m.")(
-        decorated
-    )
-    decorated = click.option("--dry-run", is_flag=True, help="Check the change without making it.")(decorated)
-    return click.pass_context(decorated)
-
-
 _shard_argument = click.argument("shard", type=click.IntRange(0, 2**31))
 _node_argument = click.argument("node")
 
@@ -58,96 +47,81 @@ _node_argument = click.argument("node")
 @replicas.command()
 @_shard_argument
 @_node_argument
-@_options
-def add(ctx: click.Context, shard: int, node: str, **options: Any) -> None:
+@filing_options
+def add(shard: int, node: str, filing: Filing) -> None:
     """Add a replica of SHARD on NODE.
 
     \b
     raftcache shard replicas add 3 n4 --wait
     """
-    _change(ctx, "add", shard, node, None, **options)
+    _change("add", shard, node, None, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
-@_options
-def remove(ctx: click.Context, shard: int, node: str, **options: Any) -> None:
+@filing_options
+def remove(shard: int, node: str, filing: Filing) -> None:
     """Remove the replica of SHARD from NODE.
 
     \b
     raftcache shard replicas remove 3 n4 --dry-run
     """
-    _change(ctx, "remove", shard, node, None, **options)
+    _change("remove", shard, node, None, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
 @click.argument("to")
-@_options
-def move(ctx: click.Context, shard: int, node: str, to: str, **options: Any) -> None:
+@filing_options
+def move(shard: int, node: str, to: str, filing: Filing) -> None:
     """Move the replica of SHARD from NODE to another node, without losing fault tolerance meanwhile.
 
     \b
     raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
     """
-    _change(ctx, "move", shard, node, to, **options)
+    _change("move", shard, node, to, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
-@_options
-def promote(ctx: click.Context, shard: int, node: str, **options: Any) -> None:
+@filing_options
+def promote(shard: int, node: str, filing: Filing) -> None:
     """Turn the learner of SHARD on NODE into a voter.
 
     \b
     raftcache shard replicas promote 3 n4
     """
-    _change(ctx, "promote", shard, node, None, **options)
+    _change("promote", shard, node, None, filing)
 
 
-def _change(
-    ctx: click.Context,
-    action: str,
-    shard: int,
-    node: str,
-    to: str | None,
-    *,
-    dry_run: bool,
-    wait: bool,
-    target: Target,
-    output: str,
-) -> None:
+def _change(action: str, shard: int, node: str, to: str | None, filing: Filing) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.admin import AdminClient
     from raftcache.cli.cluster_view import find_node, find_shard
     from raftcache.cli.failures import reported
 
-    call = replace(target, timeout=min(target.timeout, CALL_SECONDS))
-    with reported(writes=not dry_run), AdminClient(call) as admin:
+    call = replace(filing.target, timeout=min(filing.target.timeout, CALL_SECONDS))
+    with reported(writes=not filing.dry_run), AdminClient(call) as admin:
         cluster = admin.cluster()
         find_shard(cluster, shard)
         request = admin_pb2.ChangeReplicasRequest(
             shard=shard,
             action=admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}"),
             node=find_node(cluster, node).node,
-            dry_run=dry_run,
+            dry_run=filing.dry_run,
+            key=filing.key,
+            reason=filing.reason,
         )
         if to is not None:
             request.target_node = find_node(cluster, to).node
-        description = admin.change_replicas(request).description
-    waits = wait and not dry_run
-    if output != JSON:
-        click.echo(description)
-    if waits:
-        _wait(call, request, patient(ctx, target, WAIT_SECONDS).timeout)
-    if output == JSON:
-        document = {"shard": shard, "action": action, "dry_run": dry_run, "done": waits, "description": description}
-        write_json("replica-change", document)
-    elif waits:
-        click.echo(f"shard {shard}: done")
+        filed = admin.change_replicas(request)
+    if filing.waits and not filed.op:
+        # A cluster below feature level 3 has no ops.
+        _wait(call, request, waiting(filing.target).timeout)
+    filing.tell("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])
 
 
 def _wait(call: Target, request: "admin_pb2.ChangeReplicasRequest", seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""`raftcache serve`: one node, from its settings to a clean end on SIGTERM.
+"""`raftcache serve`: one node, or the supervisor of several, from the settings to a clean end on SIGTERM.
 
 Rules of this file:
 - standard output gets one line of JSON, when the node listens; the log goes to standard error;
@@ -15,6 +15,7 @@ import os
 import select
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,11 +26,13 @@ from raftcache.cli.config import check_certificates
 from raftcache.cli.exits import Exit, Failure
 
 if TYPE_CHECKING:
+    from raftcache.config.settings import Config
     from raftcache.server.process import Addresses
 
 FLAGS = {
     "data_dir": "node.data_dir",
     "name": "node.name",
+    "processes": "node.processes",
     "listen_client": "listen.client",
     "listen_peer": "listen.peer",
     "listen_admin": "listen.admin",
@@ -47,6 +50,8 @@ FLAGS = {
 @click.option("--set", "assignments", multiple=True, metavar="SECTION.KEY=VALUE", help="One setting; may be repeated.")
 @click.option("--data-dir", metavar="DIR", help="Data directory.")
 @click.option("--name", help="Name in lists and logs.  [default: the host name]")
+@click.option("--processes", metavar="N|auto", help="Nodes to run on this host; auto: one a core.  [default: 1]")
+@click.option("--seat", type=int, hidden=True, help="Given by the supervisor: which of the host's nodes this is.")
 @click.option("--listen-client", metavar="HOST:PORT", help="Address for clients.  [default: 127.0.0.1:7400]")
 @click.option("--listen-peer", metavar="HOST:PORT", help="Address for other nodes.  [default: 127.0.0.1:7401]")
 @click.option(
@@ -65,9 +70,14 @@ FLAGS = {
     help="Written when the node listens: its addresses, as JSON.",
 )
 def serve(
-    config_path: Path | None, assignments: tuple[str, ...], ready_file: Path | None, insecure: bool, **flags: str | None
+    config_path: Path | None,
+    assignments: tuple[str, ...],
+    ready_file: Path | None,
+    insecure: bool,
+    seat: int | None,
+    **flags: str | None,
 ) -> None:
-    """Run one node until SIGTERM.
+    """Run one node, or one for each core, until SIGTERM.
 
     Settings come from flags, then RAFTCACHE_SECTION__KEY in the environment, then the file, then the defaults; `raftcache
     config sample` explains them. Create a cluster from the first nodes with `raftcache init`. When the node listens, it writes one
@@ -75,7 +85,7 @@ def serve(
 
     \b
     raftcache serve --data-dir ./n1 --name n1
-    raftcache serve --config /etc/raftcache/raftcache.toml
+    raftcache serve --config /etc/raftcache/raftcache.toml --processes auto
     raftcache serve --data-dir ./n2 --name n2 --listen-client 127.0.0.1:7410 \\
         --listen-peer 127.0.0.1:7411 --listen-admin 127.0.0.1:7412
     RAFTCACHE_LIMITS__VALUE_BYTES_MAX=2MiB raftcache serve --set log.level=debug
@@ -95,15 +105,64 @@ def serve(
     check_certificates(config)
 
     _import_quickly()
-    from raftcache.server.process import NodeProcess, main_loop
+    from raftcache.server.host_plan import require_all_members
 
-    gc.enable()
+    if seat is not None:
+        run = partial(_run_supervised, config, seat)
+    elif config.node.processes == "1":
+        require_all_members(config.node.data_dir, 1)
+        run = partial(_run_alone, config, ready_file)
+    else:
+        run = partial(_supervise, _planned(config), ready_file)
     try:
-        main_loop(NodeProcess(config, on_ready=lambda addresses: _tell(addresses, ready_file)))
+        run()
     except RaftCacheError as error:
         # A supervisor need not try again on a directory that is a copy, or another cluster's.
         code = Exit.USAGE if isinstance(error, IdentityMismatch) else Exit.FAILURE
         raise Failure(error.message, code=code) from error
+
+
+def _run_alone(config: "Config", ready_file: Path | None) -> None:
+    from raftcache.server.process import NodeProcess, main_loop
+
+    gc.enable()
+    main_loop(NodeProcess(config, on_ready=lambda addresses: _tell(addresses, ready_file)))
+
+
+def _run_supervised(host: "Config", number: int) -> None:
+    from raftcache.config.processes import Seat
+    from raftcache.server.process import NodeProcess, main_loop
+    from raftcache.server.supervisor import follow_supervisor
+
+    def on_ready(addresses: "Addresses") -> None:
+        follow_supervisor(process.stop)
+        _tell(addresses, None)
+
+    gc.enable()
+    seat = Seat(host, number)
+    process = NodeProcess(seat.config(), seat=seat, on_ready=on_ready)
+    main_loop(process)
+
+
+def _planned(config: "Config") -> "Config":
+    from raftcache.clock import SystemClock
+    from raftcache.server.host_plan import plan_host, usable_cores
+    from raftcache.server.memory import Memory
+
+    memory = Memory(config.limits.memory_bytes_max, SystemClock())
+    return plan_host(config, cores=usable_cores(), memory_bytes=memory.limit_bytes)
+
+
+def _supervise(host: "Config", ready_file: Path | None) -> None:
+    import asyncio
+
+    from raftcache.server.supervisor import Supervisor
+
+    gc.enable()
+    # -P: the working directory must not decide which code runs.
+    command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--seat"]
+    if not asyncio.run(Supervisor(host, command, lambda addresses: _tell(addresses, ready_file)).run()):
+        raise Failure("nodes of this host have failed; the log above says why")
 
 
 def _settle() -> None:
@@ -112,6 +171,7 @@ def _settle() -> None:
     # has something to do for SIGHUP only when it runs.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # The supervisor has held it back until now.
     # Started with a standard stream closed (`2>&-`), a segment of the log would get that number, and our words for people.
     for descriptor in range(3):
         try:

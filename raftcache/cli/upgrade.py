@@ -1,38 +1,110 @@
-"""`raftcache upgrade`: the end of an upgrade, from which on the cluster uses what the new release brings."""
+"""`raftcache upgrade` and `raftcache restart`: all hosts, one after the other, without a failed request."""
+
+import signal
+from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.options import Target, target_options
-from raftcache.cli.output import JSON, output_option, write_json
+from raftcache.cli.options import Target, patient, target_options
+from raftcache.cli.output import JSON, Decorated, output_option, write_json
+
+if TYPE_CHECKING:
+    from raftcache.cli.rolling import Rolling
+
+HOST_SECONDS = 3600.0
+"""For one host to restart and catch up: a person may be doing it by hand."""
+
+
+def _names_host(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
+    if command is not None and "{host}" not in command:
+        raise click.BadParameter("it must contain {host}, as in 'ssh {host} sudo systemctl restart raftcache'")
+    return command
+
+
+def _rolling_options(function: Decorated) -> Decorated:
+    run = click.option(
+        "--run",
+        "command",
+        metavar="COMMAND",
+        callback=_names_host,
+        help="A shell command that does it to {host}: the label `host`, or else the node's name. Default: you do it.",
+    )
+    force = click.option(
+        "--force",
+        is_flag=True,
+        help="Go on although `status` lists problems, or a shard stops with a host. Requests may fail.",
+    )
+    dry_run = click.option("--dry-run", is_flag=True, help="Check and say what would be done.")
+    return run(force(dry_run(target_options(output_option(function)))))
 
 
 @click.command()
-@click.option("--dry-run", is_flag=True, help="Check and say what would be done.")
-@target_options
-@output_option
-def upgrade(dry_run: bool, target: Target, output: str) -> None:
-    """Finish an upgrade, once all nodes run the new release.
+@click.option("--to", metavar="RELEASE", help="Default: the newest that a node or this command has.")
+@click.option("--keep-level", is_flag=True, help="Leave the feature level as it is, so that nodes can go back.")
+@_rolling_options
+def upgrade(
+    *, to: str | None, keep_level: bool, command: str | None, force: bool, dry_run: bool, target: Target, output: str
+) -> None:
+    """Move all nodes to another release, host by host.
 
-    Nodes of two releases work together, and use only what both understand. This command raises the cluster's feature level, and
-    with it allows what the new release brings. Refused (exit code 6) while a node is down or runs an older release; it names
-    these nodes. Afterwards no node can go back to the older release. Asked again, it changes nothing.
+    Says which host to upgrade next, and waits until it is back and has caught up. In the end it raises the cluster's feature
+    level, which allows what the new release brings; from then on no node can go back. If it is interrupted, run it again.
+
+    --timeout is for each host, an hour unless given; then it ends with exit code 6.
 
     \b
     raftcache upgrade --dry-run
     raftcache upgrade
+    raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
+    raftcache upgrade --to 0.2.0        go back
     """
-    from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.admin import AdminClient
-    from raftcache.cli.failures import reported
-    from raftcache.errors import PreconditionFailed
+    from raftcache.cli.roll_steps import Rotation
+    from raftcache.cli.rolling import Rolling, first_look, is_older, release_for
 
-    with reported(writes=not dry_run), AdminClient(target) as admin:
-        if not admin.cluster().feature_level:
-            raise PreconditionFailed(
-                "the node that answers runs an older release: upgrade all nodes first; `raftcache status` shows their releases"
-            )
-        description = admin.raise_feature_level(admin_pb2.RaiseFeatureLevelRequest(dry_run=dry_run)).description
+    cluster = first_look(target)
+    rotation = Rotation(cluster, release_for(cluster, to), force=force)
+    goes_back = is_older(rotation.release, than=release_for(cluster, None))
+    rolling = Rolling(_patient(target), rotation, command=command, raises_level=not (keep_level or goes_back))
+    _carry_out("upgrade", rolling, dry_run=dry_run, output=output)
+
+
+@click.command()
+@_rolling_options
+def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, output: str) -> None:
+    """Restart all nodes, host by host.
+
+    For new settings or a new kernel. Says which host to restart next, and waits until it is back and has caught up. If it is
+    interrupted, run it again.
+
+    --timeout is for each host, an hour unless given; then it ends with exit code 6.
+
+    \b
+    raftcache restart
+    raftcache restart --run 'ssh {host} sudo systemctl restart raftcache'
+    """
+    from raftcache.cli.roll_steps import Rotation
+    from raftcache.cli.rolling import Rolling, first_look
+
+    rotation = Rotation(first_look(target), "", force=force)
+    rolling = Rolling(_patient(target), rotation, command=command, raises_level=False)
+    _carry_out("restart", rolling, dry_run=dry_run, output=output)
+
+
+def _patient(target: Target) -> Target:
+    return patient(click.get_current_context(), target, HOST_SECONDS)
+
+
+def _carry_out(schema: str, rolling: "Rolling", *, dry_run: bool, output: str) -> None:
+    # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
+    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        description = rolling.preview() if dry_run else rolling.run()
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
     if output == JSON:
-        write_json("upgrade", {"dry_run": dry_run, "description": description})
+        write_json(schema, {"dry_run": dry_run, "description": description})
     else:
         click.echo(description)

@@ -103,7 +103,7 @@ def alive(pids: set[int]) -> set[int]:
     return {pid for pid in pids if identity_of(pid) is not None}
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     """A shell in which nothing runs yet; and nothing is left running in it."""
     shell = Shell(tmp_path_factory.mktemp("shell"))
@@ -115,7 +115,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
     assert [] == list(shell.home.glob("raftcache-dev-*")), "ephemeral data was left behind"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(shell: Shell) -> Shell:
     """A development cluster of three nodes with the tag `default`."""
     shell.start("default", "--random-ports", "--ephemeral", "--shards", "4")

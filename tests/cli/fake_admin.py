@@ -127,6 +127,9 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
             request, context, lambda: admin_pb2.RaiseFeatureLevelResponse(description="has level 2 now"), self.error
         )
 
+    def RecordRoll(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: admin_pb2.RecordRollResponse(op=7), self.error)
+
     def ChangeSetting(self, request: Any, context: Any) -> Any:
         return self._answer(
             request, context, lambda: admin_pb2.ChangeSettingResponse(description="is on now"), self.error

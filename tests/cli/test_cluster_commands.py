@@ -11,6 +11,7 @@ from raftcache.cli.exits import Exit
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
+    OutcomeUnknown,
     Overloaded,
     PermissionDenied,
     PreconditionFailed,
@@ -52,24 +53,9 @@ def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin)
     result = run("cluster", "set", "read-leases", "on", "--endpoint", admin.address)
     assert (Exit.OK, "is on now\n") == (result.exit_code, result.stdout)
     assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
-    admin.clusters[0].settings.update({"read-leases": "on", "another": "off"})
+    admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
     heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
-    assert heading.endswith("feature level 2; read-leases on")
-
-
-def test_upgrade_is_finished_or_refused_with_the_nodes_that_hold_it_up(run: Run, admin: FakeAdmin) -> None:
-    """The refusal has the exit code of an unmet condition."""
-    result = run("upgrade", "--dry-run", "--endpoint", admin.address)
-    assert (Exit.OK, "has level 2 now\n") == (result.exit_code, result.stdout)
-    assert [admin_pb2.RaiseFeatureLevelRequest(dry_run=True)] == admin.changes
-    admin.error = PreconditionFailed("the feature level stays 1: node n3 runs release 0.1.0")
-    result = run("upgrade", "--endpoint", admin.address)
-    assert Exit.PRECONDITION == result.exit_code
-    assert "node n3 runs release 0.1.0" in result.stderr
-    admin.clusters[0].feature_level = 0
-    result = run("upgrade", "--endpoint", admin.address)
-    assert Exit.PRECONDITION == result.exit_code
-    assert "the node that answers runs an older release" in result.stderr
+    assert heading.endswith("feature level 2; heal off; read-leases on")
 
 
 def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:
@@ -270,6 +256,18 @@ def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
 
 
+def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:
+    """Without --shards the nodes pick the number."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.clusters = [small_cluster()]
+    for node in admin.clusters[0].nodes:
+        node.host = "only"
+    result = run("init", "--endpoint", admin.address, "--peers", "a:1")
+    assert [admin_pb2.InitRequest(peer_addresses=["a:1"])] == admin.changes
+    assert "An idle replica costs" in result.stdout
+    assert "these nodes share 1 host," in result.stderr
+
+
 def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdmin) -> None:
     """The cluster is made all the same. It does not look for longer than half of what is left of the timeout."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
@@ -293,6 +291,25 @@ def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmi
     assert SHARDS_MAX + 1 == len(first_directory(ClusterId(CLUSTER), [member], SHARDS_MAX).shards), "and the catalog"
 
 
+def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None:
+    """Three times in all."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.error = OutcomeUnknown("a node was silent")
+    result = run("init", "--endpoint", admin.address, "a:1")
+    assert (Exit.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))
+
+
+def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: FakeAdmin) -> None:
+    """A member answers at the host's address, and the cluster is not finished all the same."""
+    admin.clusters = [cluster := small_cluster()]
+    cluster.nodes[0].host = cluster.nodes[1].host = "h1"
+    cluster.nodes[0].alive = False
+    arguments = ("init", "--endpoint", admin.address, cluster.nodes[0].peer_address)
+    assert "made cluster" in run(*arguments).stdout
+    admin.error = PreconditionFailed("the node belongs to a cluster already")
+    assert "nothing was changed" in run(*arguments).stdout
+
+
 def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAdmin) -> None:
     """The same nodes: fine. Other nodes: refused, with the command that is meant."""
     peers = ",".join(node.peer_address for node in small_cluster().nodes)
@@ -304,6 +321,16 @@ def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAd
     assert Exit.PRECONDITION == result.exit_code
     assert "raftcache node join" in result.stderr
     assert [] == admin.changes
+
+
+def test_join_tells_a_member_from_a_new_node(run: Run, admin: FakeAdmin) -> None:
+    """A member's address, typed by mistake, must not look as if the cluster had grown."""
+    join = ("node", "join", "127.0.0.1:7431", "--endpoint", admin.address)
+    assert f"node n3 ({C}) at 127.0.0.1:7431 is a member already\n" == run(*join).stdout
+    admin.clusters[0].nodes[2].state = "leaving"
+    assert "is still leaving" in run(*join).stdout
+    del admin.clusters[0].nodes[2]
+    assert "has joined" in run(*join).stdout
 
 
 def test_nodes_are_listed_taken_in_and_let_go(run: Run, admin: FakeAdmin) -> None:
@@ -373,7 +400,7 @@ def test_a_wait_says_what_it_waits_for_until_it_is_done(
     monkeypatch.setattr(replicas, "POLL_SECONDS", 0.001)
     admin.clusters = [small_cluster(), *changing("goes; waits for x", "goes; waits for x", "goes; waits for y")]
     result = run("shard", "replicas", "remove", "1", "n3", "--wait", "--endpoint", admin.address)
-    assert (Exit.OK, "will change\nshard 1: done\n") == (result.exit_code, result.stdout)
+    assert (Exit.OK, "will change\ndone\n") == (result.exit_code, result.stdout)
     assert "shard 1: goes; waits for x\nshard 1: goes; waits for y\n" == result.stderr
 
 

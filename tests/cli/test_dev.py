@@ -19,6 +19,7 @@ from raftcache.cli.exits import Exit
 from raftcache.cli.output import note
 from tests.cli.conftest import SECONDS, Run, Shell, alive
 from tests.support.cluster import wait_until
+from tests.support.ports import free_port
 
 QUICK = ("--set", "raft.tick_ms=20ms")
 """A node that is alone need not wait for others before it leads."""
@@ -389,7 +390,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
     }
     command = shell.command("serve", "--data-dir", str(tmp_path / "data"), "--ready-file", str(ready_file))
     for port in ("client", "peer", "admin"):
-        command += [f"--listen-{port}", f"127.0.0.1:{_free_port()}"]
+        command += [f"--listen-{port}", f"127.0.0.1:{free_port()}"]
     for name, file in settings.items():
         command += ["--set", f"tls.{name}={certs / file}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=shell.environ)
@@ -410,12 +411,6 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
         process.send_signal(signal.SIGTERM)
         status, errors = ended(process)
     assert 0 == status, errors
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli import dev_lock, dev_state
-from raftcache.cli.dev_cluster import ports_from, random_ports
+from raftcache.cli.dev_cluster import add_redis_ports, new_node, ports_from, random_ports
 from raftcache.cli.dev_state import DevCluster, DevNode
 from raftcache.cli.exits import Exit, Failure
 from raftcache.cli.processes import ProcessIdentity, identity_of
@@ -142,3 +142,11 @@ def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     """Its error must not be taken for one of standard output."""
     with pytest.raises(Failure, match=r"missing/t\.json cannot be written: No such file"):
         dev_state.write_file(tmp_path / "missing" / "t.json", "{}")
+
+
+def test_redis_ports_follow_the_others_and_are_kept() -> None:
+    """A cluster that starts from its data again has the addresses that programs know."""
+    nodes = [new_node(number, ports) for number, ports in enumerate(ports_from(7400, 2), 1)]
+    add_redis_ports(nodes, random=False)
+    add_redis_ports(nodes, random=True)
+    assert {"redis": "127.0.0.1:7413", "redis_cluster": "127.0.0.1:7414"} == nodes[1].redis

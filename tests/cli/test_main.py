@@ -63,7 +63,7 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
 def test_every_command_that_answers_knows_json(path: tuple[str, ...]) -> None:
     """All but those whose answer has a form of its own, or is an exit code."""
     options = {option for parameter in ALL[path].params for option in parameter.opts}
-    assert path in (("serve",), ("config", "sample")) or "--output" in options
+    assert path in (("serve",), ("export",), ("config", "sample")) or "--output" in options
 
 
 def test_help_imports_neither_grpc_nor_the_server() -> None:

@@ -1,0 +1,162 @@
+"""`raftcache export` and `raftcache import`: the keys of one namespace as JSON lines, through the ordinary client.
+
+    {"key": {"text": "user:1"}, "value": {"b64": "/w=="}, "expire_at_ms": 1798761600000}
+
+`expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
+"""
+
+import base64
+import json
+import math
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from functools import partial
+from typing import IO, TYPE_CHECKING
+
+import click
+
+from raftcache.cli.data import open_client
+from raftcache.cli.exits import Failure
+from raftcache.cli.failures import failure_of, reported
+from raftcache.cli.options import Target, keys_options, text_bytes
+from raftcache.cli.output import JSON, bytes_document, note, output_option, write_json
+from raftcache.clock import SystemClock
+from raftcache.errors import InvalidRequest, RaftCacheError
+
+if TYPE_CHECKING:
+    from raftcache.client.ops import Operation
+    from raftcache.client.results import PutResult
+
+BATCH_LINES = 500
+BATCH_BYTES = 1 << 20
+"""Half and a quarter of what a node takes by default."""
+LINE_BYTES_MAX = 128 << 20
+"""The largest value, with every byte escaped as six."""
+FIELDS = {"key", "value", "expire_at_ms"}
+
+
+@click.command()
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Only keys that begin with it.")
+@keys_options
+def export(prefix: bytes | None, target: Target) -> None:
+    """Write keys as JSON lines.
+
+    Exports one namespace, in key order. It is a scan, not a snapshot: `raftcache backup save` makes those. Keys with a lease are left
+    out, and a sliding TTL becomes a fixed one. Here --timeout is the time for each request.
+
+    \b
+    raftcache export > keys.jsonl
+    raftcache export --namespace sessions --prefix user: | gzip > users.jsonl.gz
+    """
+    clock, exported, leased = SystemClock(), 0, 0
+    with reported(writes=False), open_client(target) as client:
+        for page in client.scan_pages(prefix):
+            fetched_ms = clock.wall_ms()  # TTLs count from here, however long the output blocks.
+            for entry in page:
+                if entry.lease:
+                    leased += 1
+                    continue
+                at_ms = None if entry.ttl == math.inf else fetched_ms + round(entry.ttl * 1000)
+                line = {"key": bytes_document(entry.key), "value": bytes_document(entry.value), "expire_at_ms": at_ms}
+                click.echo(json.dumps(line))
+                exported += 1
+    note(f"exported {exported:,} keys" + (f"; left out {leased:,} with a lease" if leased else ""))
+
+
+@click.command("import")
+@click.argument("source", metavar="[FILE|URL]", default="-")
+@click.option("--resume", default="", metavar="TOKEN", help="Go on with an import from Redis, which printed TOKEN.")
+@keys_options
+@output_option
+def import_keys(source: str, resume: str, target: Target, output: str) -> None:
+    """Read keys from JSON lines or Redis.
+
+    Takes what `raftcache export` writes, from FILE or standard input, and overwrites keys that exist. Lines that have expired are
+    skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request.
+
+    From redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/N] it copies the strings of database N with their TTLs, by default to the namespace
+    redis-N, where Redis clients find them. The password may also be in REDISCLI_AUTH.
+
+    \b
+    raftcache import keys.jsonl
+    raftcache import redis://localhost:6379/0
+    zcat users.jsonl.gz | raftcache import --namespace sessions
+    echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
+    """
+    if source.startswith(("redis://", "rediss://")):
+        from raftcache.cli.redis_import import import_redis
+
+        import_redis(source, resume, target, output)
+    elif resume:
+        raise click.UsageError("--resume is for an import from Redis")
+    else:
+        _import_lines(click.File("rb")(source, ctx=click.get_current_context()), target, output)
+
+
+def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
+    imported = expired = 0
+    with reported(writes=True), open_client(target) as client:
+        for batch in _batches(file):
+            puts = {number: put for number, put in batch.items() if put is not None}
+            for number, outcome in zip(puts, client.batch(list(puts.values())), strict=True):
+                if isinstance(outcome, RaftCacheError):
+                    code = failure_of(outcome, writes=True).code
+                    hint = "the lines before it are imported, and perhaps some after it"
+                    raise Failure(f"line {number}: {outcome.message}", code=code, hint=hint)
+            imported += len(puts)
+            expired += len(batch) - len(puts)
+    if output == JSON:
+        write_json("import", {"imported": str(imported), "expired": str(expired)})
+    else:
+        click.echo(f"imported {imported:,} keys" + (f"; skipped {expired:,} that have expired" if expired else ""))
+
+
+def _batches(file: IO[bytes]) -> "Iterator[dict[int, Operation[PutResult] | None]]":
+    """The puts by line number. Raises: `Failure` at a bad line, after all before it."""
+    batch: dict[int, Operation[PutResult] | None] = {}
+    size = 0
+    for number, line in enumerate(iter(partial(file.readline, LINE_BYTES_MAX), b""), 1):
+        if line.isspace():
+            continue
+        try:
+            batch[number] = _put_of(line)
+        except (ValueError, RecursionError, InvalidRequest) as error:
+            yield batch
+            hint = (
+                "the lines before it are imported"
+                if number > 1
+                else "nothing is imported; FILE must be uncompressed JSON lines"
+            )
+            raise Failure(f"line {number}: {error}", hint=hint) from error
+        size += len(line)
+        if len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
+            yield batch
+            batch, size = {}, 0
+    yield batch
+
+
+def _put_of(line: bytes) -> "Operation[PutResult] | None":
+    """None if it has expired. Raises: `ValueError`, `InvalidRequest`."""
+    from raftcache.client.ops import put
+    from raftcache.kv.lifetime import TtlKind, check_ttl
+
+    fields = json.loads(line)
+    if not isinstance(fields, dict) or not {"key", "value"} <= fields.keys() <= FIELDS:
+        raise ValueError('a line is an object with "key", "value" and perhaps "expire_at_ms"')
+    key, value, at_ms = _bytes_of(fields["key"]), _bytes_of(fields["value"]), fields.get("expire_at_ms")
+    if at_ms is None:
+        return put(key, value, ttl=math.inf if "expire_at_ms" in fields else None)
+    if not isinstance(at_ms, int):
+        raise ValueError('"expire_at_ms" is a whole number or null')
+    check_ttl(at_ms, TtlKind.UNTIL)
+    return put(key, value, ttl=datetime.fromtimestamp(at_ms / 1000, UTC)) if at_ms > SystemClock().wall_ms() else None
+
+
+def _bytes_of(field: object) -> bytes:
+    match field:
+        case str(text) | {"text": str(text)}:
+            return text.encode()
+        case {"b64": str(encoded)}:
+            return base64.b64decode(encoded, validate=True)
+        case _:
+            raise ValueError('keys and values are "...", {"text": "..."} or {"b64": "..."}')
