@@ -1,6 +1,6 @@
-"""`python -m faults run` and `python -m faults doctor`: the commands behind `make jepsen` and `make jepsen-doctor`.
+"""The commands behind `make jepsen`, `make jepsen-doctor`, `make flips` and `make power-cuts`.
 
-Exit status of `run`: 0 all runs ok; 1 a violation; 2 something could not be judged.
+Exit status: 0 all runs ok; 1 a violation; 2 something could not be judged.
 """
 
 import argparse
@@ -9,7 +9,12 @@ import sys
 import time
 from pathlib import Path
 
+import uvloop
+
 from faults import doctor, matrix, namespace
+from faults.campaigns.conduct import conduct
+from faults.campaigns.results import PUBLISHED
+from faults.campaigns.rounds import CAMPAIGNS
 from faults.nemeses import NEMESES
 from faults.processes import PACKAGE_ROOT
 from faults.runner import CHAOS, FRONTS, NONE
@@ -25,6 +30,8 @@ def main() -> int:
         return 0
     seed = arguments.seed if arguments.seed is not None else secrets.randbelow(1_000_000_000)
     folder = Path(arguments.folder) / time.strftime(f"%Y-%m-%d-%H%M%S-{seed}")
+    if arguments.command in CAMPAIGNS:
+        return _campaign(arguments, folder.with_name(f"{folder.name}-{arguments.command}"))
     return matrix.run_matrix(
         matrix.Request(
             minutes=arguments.minutes,
@@ -37,6 +44,18 @@ def main() -> int:
             front=arguments.front,
         )
     )
+
+
+def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
+    campaign = CAMPAIGNS[arguments.command]
+    if campaign.volume and (why := doctor.CAPABILITIES["power-cut"]()):
+        print(f"nothing was run, so nothing has passed: {why}")
+        return matrix.UNKNOWN
+    results = uvloop.run(conduct(campaign, arguments.count, seed=arguments.seed, folder=folder, bug=arguments.bug))
+    print(f"\n{results.table()}\neverything is in {folder}")
+    if arguments.publish:
+        results.save(PUBLISHED / f"{campaign.name}.jsonl")
+    return matrix.VIOLATION if results.problems else matrix.OK
 
 
 def _arguments() -> argparse.Namespace:
@@ -53,6 +72,14 @@ def _arguments() -> argparse.Namespace:
     run.add_argument("--front", default="", choices=["", *FRONTS], help="of all nodes; left out: each seed draws one")
     look = commands.add_parser("doctor", help="which faults this machine can do")
     look.add_argument("--nodes", type=int, default=3)
+    for campaign in CAMPAIGNS.values():
+        each = commands.add_parser(campaign.name, help=campaign.schedule.__doc__)
+        each.add_argument("--count", type=int, default=100)
+        each.add_argument("--seed", type=int, default=1)
+        each.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where its folder goes")
+        either = each.add_mutually_exclusive_group()
+        either.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
+        either.add_argument("--publish", action="store_true", help="keep the results for `make docs`, good or bad")
     return parser.parse_args()
 
 

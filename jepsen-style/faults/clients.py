@@ -15,12 +15,16 @@ import json
 import random
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import grpc
 import grpc.aio
+from redis.asyncio import Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.exceptions import OutOfMemoryError, RedisError, TryAgainError, WatchError
 
 from faults.history import Json, Op, Status
 from raftcache.admin.v1 import admin_pb2_grpc
@@ -31,6 +35,8 @@ CALL_SECONDS = (0.5, 1.0, 2.5)
 """A call's patience, drawn for each. The short ones are for looking at both sides of a partition before the old leader has
 stepped down, the long ones for waiting out an election."""
 CONNECT_SECONDS = 0.4
+REDIS_SECONDS = 5.0
+"""Beyond `redis.deadline_ms`, so that what the front says then is judged too."""
 HOME_SHARE = 0.75
 """Of the calls that go to a client's own gateway."""
 RATE_SECONDS = 2.0
@@ -83,6 +89,8 @@ class Gateway:
     """Of the proxy."""
     incarnation: int | None
     """Which life of the node answers what it can; None where it may have to ask another one."""
+    redis_address: str = ""
+    """Empty while the cluster's release has no Redis port."""
 
 
 @dataclass(slots=True)
@@ -121,6 +129,7 @@ class Client:
         self._gateways = gateways
         self._home = dice.randrange(1_000)
         self._channels: dict[str, grpc.aio.Channel] = {}
+        self._redis: dict[str, Redis] = {}
 
     async def attempt(
         self,
@@ -153,6 +162,30 @@ class Client:
             wanted = replace(wanted, op="read", extra=wanted.extra | {"asked": "delete"})
         self._record(wanted, gateway, start_ns, status, result=result, header=header_of(response))
         return Outcome(status, "", response, result)
+
+    async def attempt_redis(self, wanted: Wanted, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
+        """The same through redis-py."""
+        reached = await self._reach()
+        if reached is None or not reached[0].redis_address:
+            return Outcome(None, "nobody was reached")
+        gateway = reached[0]
+        if gateway.name not in self._redis:
+            url, protocol = f"redis://{gateway.redis_address}", self.dice.choice((2, 3))
+            self._redis[gateway.name] = Redis.from_url(
+                url, protocol=protocol, retry=Retry(NoBackoff(), 0), socket_timeout=REDIS_SECONDS
+            )
+        start_ns = time.monotonic_ns()
+        try:
+            result = await commands(self._redis[gateway.name])
+        except RedisError as error:
+            # redis-py also raises `WatchError` for a connection that broke during EXEC.
+            aborted = isinstance(error, WatchError) and "changed" in str(error)
+            status: Status = "fail" if aborted or isinstance(error, (TryAgainError, OutOfMemoryError)) else "info"
+            reason = "UNCERTAIN" if "UNCERTAIN" in str(error) else type(error).__name__
+            self._record(wanted, gateway, start_ns, status, reason=reason)
+            return Outcome(status, reason)
+        self._record(wanted, gateway, start_ns, "ok", result=result)
+        return Outcome("ok", "", result, result)
 
     async def listen(self, wanted: Wanted, method: str, request: Any, result_of: Callable[[Any], Json]) -> Outcome:
         """A stream that changes nothing, read until it ends or its time is over. Its result lists those of its responses."""
@@ -260,6 +293,8 @@ class Client:
     async def close(self) -> None:
         for channel in self._channels.values():
             await channel.close()
+        for redis in self._redis.values():
+            await redis.aclose()
 
     # --- The operations that several workloads share ------------------------------------------------------------------
 

@@ -4,8 +4,10 @@ The harness asks past the proxies (client ports directly), so that it sees what 
 """
 
 import asyncio
+import contextlib
 import random
-from collections.abc import Mapping
+import sys
+from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,9 @@ CHANGE_SECONDS = 60.0
 LEADER_SECONDS = 60.0
 LAG_UNDER_LOAD = 50
 """Entries that a healthy replica may lack for the moment, while clients write."""
+OPERATION_SECONDS = 120.0
+HURRIED = {"heal.after": "3s", "balance.after": "2s"}
+"""By default the planner waits for longer than a run lasts."""
 CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_reconnect_backoff_ms", 300),
@@ -57,6 +62,8 @@ class Cluster:
         self.volume = volume
         """Where the nodes' data lie: "" is a directory (`disks.VOLUMES`)."""
         self.bug = bug
+        self.release = ""
+        """Of new nodes, and of the cluster until it is upgraded; empty: this tree."""
         self.network = Network(dice, tasks)
         self.nodes: list[Node] = []
         """The members; those that have left are not among them."""
@@ -72,9 +79,11 @@ class Cluster:
         """A node on an empty directory, not started, with links from and to all others."""
         self._numbers += 1
         node = Node(f"n{self._numbers}", self.root / f"n{self._numbers}", self.settings, bug=self.bug)
+        node.release = self.release
         if self.volume:
             node.volume = VOLUMES[self.volume](node.directory)
         await self.network.add_node(node.name, client_port=node.client_port, peer_port=node.peer_port)
+        await self.network.add_redis_port(node.name, node.redis_port)
         self.nodes.append(node)
         for each in self.nodes:
             each.routes = self.network.routes(each.name)
@@ -176,6 +185,18 @@ class Cluster:
             await asyncio.sleep(5 * POLL_SECONDS)
         raise TimeoutError(f"after {LEADER_SECONDS:.0f} s of a healed network with all nodes up: {missing}")
 
+    async def ailment(self) -> str:
+        """Why the cluster is not whole and healthy while clients write; empty if it is."""
+        if down := [node.name for node in self.nodes if not node.listening]:
+            return f"not listening: {', '.join(down)}"
+        try:
+            info = await self.info()
+        except ClusterUnavailable as error:
+            return str(error)
+        if len(info.nodes) != len(self.nodes):
+            return f"it has {len(info.nodes)} nodes"
+        return "; ".join(info.problems) or self._missing(info, LAG_UNDER_LOAD)
+
     def _missing(self, info: admin_pb2.GetClusterResponse, lag_max: int) -> str:
         """Why it is not as it should be; empty if it is."""
         if len(info.shards) != self.shards + 1:
@@ -224,6 +245,14 @@ class Cluster:
             await asyncio.sleep(0.2)
         raise TimeoutError(f"{what} was not accepted in {CHANGE_SECONDS:.0f} s: {said}")
 
+    async def lead_from(self, node: Node) -> None:
+        """Hands it the leadership of each shard with keys that it has a replica of. Raises: `TimeoutError`."""
+        node_id = (await self.ids())[node.name]
+        for shard in (await self.info()).shards:
+            if shard.shard and shard.leader_node != node_id and any(each.node == node_id for each in shard.replicas):
+                request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=node_id)
+                await self.ask("TransferLeader", request, f"the hand-over of shard {shard.shard} to {node.name}")
+
     async def join(self, node: Node) -> int:
         """Takes a started node in; returns its id."""
         request = admin_pb2.JoinNodeRequest(peer_address=node.peer_address)
@@ -252,3 +281,54 @@ class Cluster:
     async def remove(self, node_id: int) -> None:
         """Forgets a node that holds nothing any more."""
         await self.ask("RemoveNode", admin_pb2.RemoveNodeRequest(node=node_id), f"the removal of node {node_id}")
+
+    # --- Operations ---------------------------------------------------------------------------------------------------
+
+    async def hurry_planner(self) -> None:
+        """From now on it heals and balances within seconds."""
+        for name, value in HURRIED.items():
+            await self.ask("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
+
+    async def decommission(self, node_id: int) -> None:
+        """Until the cluster has emptied the node and forgotten it. Raises: `TimeoutError`."""
+        what = f"the decommission of node {node_id}"
+        request = admin_pb2.ChangeNodesRequest(
+            action=admin_pb2.NODE_ACTION_DECOMMISSION, nodes=[node_id], key=f"out-{node_id}"
+        )
+        await self.ask("ChangeNodes", request, what)
+        await self.until(lambda info: all(each.node != node_id for each in info.nodes), what)
+
+    async def until(self, is_so: Callable[[admin_pb2.GetClusterResponse], bool], what: str) -> None:
+        """Waits for what the cluster does by itself. Raises: `TimeoutError`."""
+        loop = asyncio.get_running_loop()
+        give_up = loop.time() + OPERATION_SECONDS
+        said = ["no node answers"]
+        while loop.time() < give_up:
+            with contextlib.suppress(ClusterUnavailable):
+                info = await self.info()
+                if info.shards and is_so(info):
+                    return
+                said = [*info.problems, *info.notices, *(shard.change for shard in info.shards if shard.change)]
+            await asyncio.sleep(0.3)
+        raise TimeoutError(f"waited {OPERATION_SECONDS:.0f} s for {what}: {'; '.join(said)}")
+
+    async def command(self, *words: str) -> AsyncGenerator[str]:
+        """Runs `raftcache`, and yields its lines as they come. Raises: `RuntimeError` if it fails."""
+        target = f"--endpoints={','.join(node.address for node in self.nodes)}", f"--timeout={OPERATION_SECONDS}"
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "raftcache.cli", *words, *target),
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        assert process.stderr is not None
+        said = []
+        try:
+            async for line in process.stderr:
+                said.append(line.decode())
+                yield said[-1]
+            if status := await process.wait():
+                raise RuntimeError(f"raftcache {' '.join(words)} ended with {status}: {''.join(said[-4:])}")
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()

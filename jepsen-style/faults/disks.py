@@ -13,7 +13,10 @@ import fcntl
 import os
 import struct
 import subprocess
+import time
 from pathlib import Path
+
+from tests.support.cluster import POLL_SECONDS
 
 FS_IOC_SHUTDOWN = 0x8004587D
 """_IOR('X', 125, __u32), of linux/fs.h; ext4 and xfs know it."""
@@ -59,7 +62,17 @@ class Loop:
         _run("mount", "-o", "loop", str(self.image), str(self.path))
 
     def unmount(self) -> None:
-        _run("umount", str(self.path))
+        """Waits while it is busy: a child that verifies a checkpoint outlives its node for a moment."""
+        give_up = time.monotonic() + COMMAND_SECONDS
+        while True:
+            try:
+                _run("umount", str(self.path))
+            except DiskFailed:
+                if time.monotonic() > give_up:
+                    raise
+                time.sleep(POLL_SECONDS)
+            else:
+                return
 
     def shut_down(self) -> None:
         """From now on every write and sync fails, and what was not synced is lost. `remount` makes it a disk again."""
@@ -70,7 +83,7 @@ class Loop:
             os.close(descriptor)
 
     def remount(self) -> None:
-        """After a cut: the journal is replayed, as at a start. Nobody may have a file open."""
+        """After a cut: the journal is replayed, as at a start."""
         self.unmount()
         self.mount()
 

@@ -6,6 +6,7 @@ The node's own code is unchanged; before it starts, this wraps the few functions
 - `PeerNetwork`: which address is dialed for which (so that each directed link has its own proxy);
 - `SystemClock.wall_ms`: an offset;
 - `OsFile.fdatasync`: a delay;
+- the log: repeated events are all written, because they are counted;
 - the failpoints (`failpoints.py`);
 - with `--bug NAME`, one of the deliberate bugs of `tests/simulation/zoo.py`, to see that the suite notices.
 
@@ -27,6 +28,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from faults.failpoints import Failpoints
+from raftcache.telemetry import logging
 
 if TYPE_CHECKING:
     from raftcache.node.engine import Engine
@@ -46,6 +48,7 @@ class Handles:
         self.routes: dict[Address, Address] = {}
         self.clock_offset_ms = 0
         self.sync_delay_s = 0.0
+        self.ballast: list[bytes] = []
         self.engine: Engine | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
 
@@ -56,6 +59,7 @@ class Handles:
         self._install_clock()
         self._install_disk()
         self._install_engine()
+        logging.REPEATS_MAX = sys.maxsize
 
     def route(self, address: Address | None) -> Address | None:
         return None if address is None else self.routes.get(address, address)
@@ -116,6 +120,8 @@ class Handles:
                 self.clock_offset_ms = request["offset_ms"]
             case "disk":
                 self.sync_delay_s = request["delay_ms"] / 1000
+            case "ballast":
+                self.ballast = [b"x" * (1 << 20) for _ in range(request["mib"])]
             case "stall":
                 if self.loop is not None:
                     self.loop.call_soon_threadsafe(time.sleep, request["ms"] / 1000)
@@ -203,12 +209,12 @@ def main() -> None:
     for each in arguments.arm:
         name, _, passes = each.partition(":")
         handles.failpoints.arm(name, int(passes or 0))
+    if arguments.bug:
+        importlib.import_module(ZOO).infect(arguments.bug)
     handles.install()
     control = socket.socket(fileno=arguments.control)
     control.set_inheritable(False)
     threading.Thread(target=handles.serve, args=(control,), name="faults", daemon=True).start()
-    if arguments.bug:
-        importlib.import_module(ZOO).infect(arguments.bug)
     from raftcache.cli import main as cli
 
     sys.argv = ["raftcache", *(word for word in arguments.command if word != "--")]

@@ -1,4 +1,4 @@
-"""All links of a cluster: one for each directed pair of nodes, one from the clients to each node.
+"""All links of a cluster: one for each directed pair of nodes, one from the clients to each port of a node.
 
 A node's own connection to another carries its messages there, and the answers to its requests back. So what travels from A
 to B does so *forward* on the link A->B and *backward* on the link B->A: `block("A", "B")` stops both, and nothing else.
@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from faults.proxy import Conditions, Link
 
 CLIENTS = "clients"
-"""The name of the one end that is no node."""
+REDIS_CLIENTS = "redis clients"
+OUTSIDE = (CLIENTS, REDIS_CLIENTS)
+"""The names of the ends that are no nodes."""
 
 
 class Network:
@@ -32,6 +34,10 @@ class Network:
             await self._add_link(other, name, peer_port)
         self._nodes[name] = peer_port
 
+    async def add_redis_port(self, name: str, port: int) -> None:
+        """Makes the link by which Redis clients reach a node."""
+        await self._add_link(REDIS_CLIENTS, name, port)
+
     async def remove_node(self, name: str) -> None:
         """The node is gone for good."""
         self._nodes.pop(name, None)
@@ -51,28 +57,28 @@ class Network:
             if other != name
         }
 
-    def client_address(self, name: str) -> str:
+    def client_address(self, name: str, clients: str = CLIENTS) -> str:
         """Where clients are to dial a node."""
-        return f"127.0.0.1:{self.links[CLIENTS, name].port}"
+        return f"127.0.0.1:{self.links[clients, name].port}"
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 
     def between(self, *names: str) -> Iterator[Link]:
         """The links among these nodes, or all links among nodes where none are named."""
         for (source, target), link in self.links.items():
-            if source != CLIENTS and (not names or (source in names and target in names)):
+            if source not in OUTSIDE and (not names or (source in names and target in names)):
                 yield link
 
     def of_clients(self, *names: str) -> Iterator[Link]:
         """The clients' links to these nodes, or to all."""
         for (source, target), link in self.links.items():
-            if source == CLIENTS and (not names or target in names):
+            if source in OUTSIDE and (not names or target in names):
                 yield link
 
     def touching(self, name: str) -> Iterator[Link]:
         """The links between a node and the others, both ways."""
         for (source, target), link in self.links.items():
-            if source != CLIENTS and name in (source, target):
+            if source not in OUTSIDE and name in (source, target):
                 yield link
 
     def block(self, source: str, target: str) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from tests.support.ports import free_port
+from tests.support.releases import wheel
 
 START_SECONDS = 60.0
 ORDER_SECONDS = 6.0
@@ -68,7 +69,10 @@ class Node:
         self.directory = directory
         self.settings = dict(settings)
         self.bug = bug
+        self.release = ""
+        """Which one its next process runs; empty: this tree."""
         self.client_port, self.peer_port, self.admin_port = free_port(), free_port(), free_port()
+        self.redis_port = free_port()
         self.volume: Volume | None = None
         self.process: subprocess.Popen[bytes] | None = None
         self.paused = False
@@ -131,16 +135,21 @@ class Node:
             "listen.client": self.address,
             "listen.peer": self.peer_address,
             "listen.admin": f"127.0.0.1:{self.admin_port}",
+            "listen.redis": f"127.0.0.1:{self.redis_port}",
             "log.format": "json",
         } | self.settings
+        paths = [PACKAGE_ROOT, PROJECT_ROOT]
+        if self.release:
+            paths.insert(0, wheel(self.release))
+            # It has no Redis port, and refuses settings that it does not know.
+            settings = {name: value for name, value in settings.items() if "redis" not in name}
         ours, theirs = socket.socketpair()
-        command = [sys.executable, "-m", "faults.launch", "--control", str(theirs.fileno())]
+        command = [sys.executable, "-P", "-m", "faults.launch", "--control", str(theirs.fileno())]
         command += [f"--arm={point}:{passes}" for point, passes in (arm or {}).items()]
         command += [f"--route={source}={target}" for source, target in self.routes.items()]
-        command += [f"--bug={self.bug}"] if self.bug else []
+        command += [f"--bug={self.bug}"] if self.bug and not self.release else []
         command += ["--", "serve", "--ready-file", str(self._ready_file)]
         command += [f"--set={key}={value}" for key, value in settings.items()]
-        paths = f"{PACKAGE_ROOT}{os.pathsep}{PROJECT_ROOT}"
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(  # noqa: ASYNC220 - a fork of a few milliseconds, in a test harness
                 command,
@@ -149,7 +158,7 @@ class Node:
                 start_new_session=True,
                 cwd=PROJECT_ROOT,
                 pass_fds=[theirs.fileno()],
-                env=os.environ | {"PYTHONPATH": paths},
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))},
             )
         theirs.close()
         self._close_control()
@@ -191,9 +200,11 @@ class Node:
         return True
 
     def pause(self) -> bool:
+        """SIGSTOP, and all its threads stand still on return."""
         if self.process is None or not self.up:
             return False
         os.kill(self.process.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         self.paused = True
         return True
 
@@ -237,6 +248,8 @@ class Node:
             if self._control is None or not self.up:
                 raise OrderFailed(f"{self.name} does not run")
             reader, writer = self._control
+            if writer.is_closing():  # uvloop would raise RuntimeError
+                raise OrderFailed(f"{self.name} has ended")
             number = next(self._orders)
             try:
                 async with asyncio.timeout(ORDER_SECONDS):
@@ -263,11 +276,11 @@ class Node:
     def tail(self, lines: int = 15) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:]) if self.log.exists() else ""
 
-    def events(self, *names: str) -> list[dict[str, Any]]:
-        """The lines of its log with these events, of all its processes."""
+    def events(self, *names: str, since: int = 0) -> list[dict[str, Any]]:
+        """The lines of its log with these events, of all its processes, from an offset in bytes on."""
         found = []
         if self.log.exists():
-            for line in self.log.read_text(errors="replace").splitlines():
+            for line in self.log.read_bytes()[since:].splitlines():
                 with contextlib.suppress(ValueError):
                     record = json.loads(line)
                     if isinstance(record, dict) and record.get("event") in names:

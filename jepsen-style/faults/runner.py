@@ -26,7 +26,9 @@ from faults.clients import Client, Gateway, Recorder
 from faults.cluster import REPLICAS, Cluster, ClusterUnavailable
 from faults.disks import DiskFailed
 from faults.history import Json, Op, write_history
+from faults.incident import MAPPED_FILE_DEATHS
 from faults.nemeses import NEMESES, Nemesis
+from faults.network import REDIS_CLIENTS
 from faults.processes import OrderFailed
 from faults.report import write_report
 from faults.report.facts import NemesisEvent, RunFacts, write_facts
@@ -99,6 +101,7 @@ def settings_of(seed: int) -> dict[str, object]:
         "raft.batches_in_flight_max": dice.choice([1, 2, 8]),
         "raft.append_bytes_max": dice.choice(["4KiB", "1MiB"]),
         "front.kind": dice.choice(FRONTS),
+        "redis.deadline_ms": dice.choice(["1500ms", "4s"]),
     }
 
 
@@ -152,8 +155,13 @@ class Run:
         return self._judge()
 
     async def _started(self, cluster: Cluster) -> bool:
+        nemesis = NEMESES.get(self.plan.nemesis)
+        cluster.release = nemesis.release if nemesis else ""
         try:
             await cluster.start()
+            # Nemeses that must run alone place replicas and leaders themselves.
+            if nemesis is None or nemesis.chaos:
+                await cluster.hurry_planner()
         except HARNESS_ERRORS as error:
             self._verdicts.append(Verdict("unknown", "cluster", f"it could not be started: {error}"))
             return False
@@ -175,7 +183,12 @@ class Run:
         """The nodes that clients may ask: those that listen, whatever else is wrong with them."""
         network, own = self._scene.network, self._scene.cluster.everything_everywhere
         return [
-            Gateway(node.name, network.client_address(node.name), node.starts if own else None)
+            Gateway(
+                node.name,
+                network.client_address(node.name),
+                node.starts if own else None,
+                "" if self._scene.cluster.release else network.client_address(node.name, REDIS_CLIENTS),
+            )
             for node in self._scene.nodes
             if node.listening or node.paused
         ]
@@ -271,38 +284,12 @@ class Run:
         except HARNESS_ERRORS as error:
             scene.problems.append(f"the cluster did not come back: {error}")
             return
-        self._verdicts.append(await self._compare())
-
-    async def _compare(self) -> Verdict:
-        """Whether all replicas of a shard are equal at an equal index. Raises nothing: no answer is unknown."""
-        loop = asyncio.get_running_loop()
-        give_up = loop.time() + LEVEL_SECONDS
-        said = "nobody was asked"
-        while loop.time() < give_up:
-            try:
-                states = await self._scene.cluster.states()
-            except OrderFailed as error:
-                said = str(error)
-            else:
-                at: dict[tuple[int, int], dict[str, Any]] = {}
-                for state in states:
-                    first = at.setdefault((state["shard"], state["applied"]), state)
-                    if (first["hash"], first["records"]) != (state["hash"], state["records"]):
-                        both = "; ".join(f"{each['node']} has {_state(each)}" for each in (first, state))
-                        where = f"shard {state['shard']}, index {state['applied']}"
-                        return Verdict("violation", "replicas", f"two replicas differ at one index: {where}: {both}")
-                said = f"indexes {sorted(at)} of {len(states)} replicas"
-                if len(at) == self.shards + 1:
-                    return Verdict(
-                        "ok", "replicas", f"all {len(states)} replicas are equal", facts={"replicas": len(states)}
-                    )
-            await asyncio.sleep(0.2)
-        return Verdict("unknown", "replicas", f"they were not level in {LEVEL_SECONDS:.0f} s: {said}")
+        self._verdicts.append(await compare_replicas(scene.cluster))
 
     def _judge(self) -> RunFacts:
         plan, scene = self.plan, self._scene
         everybody = (*scene.nodes, *scene.cluster.left)
-        lost = {node.name for node in everybody if node.events("state_lost")}
+        lost = scene.damaged | {node.name for node in everybody if node.events("state_lost")}
         history = sorted(without_lives(self.recorder.ops, lost), key=lambda op: op.start_ns)
         write_history(plan.folder / HISTORY, history)
         self._progress(f"{plan.workload} x {plan.nemesis}  judging {len(history):,} operations")
@@ -354,7 +341,7 @@ class Run:
         scene = self._scene
         disk_faults = bool(self._volume())
         for node in (*scene.nodes, *scene.cluster.left):
-            # What is damaged stops a replica, or ends the process in good order; never by a signal.
+            # What is damaged stops a replica, or ends the process.
             damaged = node.name in scene.damaged
             said: Counter[str] = Counter()
             for event in node.events("replica_stopped", "replies_lost", "unknown_event", "node_fatal"):
@@ -367,8 +354,36 @@ class Run:
             for words, times in said.items():
                 scene.problems.append(f"{node.name} says: {words}" + (f" ({times} times)" if times > 1 else ""))
             for status in node.exits:
-                if status not in (KILLED, 0) and not (disk_faults and status == FATAL) and not (damaged and status > 0):
+                of_damage = damaged and (status > 0 or status in MAPPED_FILE_DEATHS)
+                if status not in (KILLED, 0) and not (disk_faults and status == FATAL) and not of_damage:
                     scene.problems.append(f"a process of {node.name} ended with {status}")
+
+
+async def compare_replicas(cluster: Cluster) -> Verdict:
+    """Whether all replicas of a shard are equal at an equal index. Raises nothing: no answer is unknown."""
+    loop = asyncio.get_running_loop()
+    give_up = loop.time() + LEVEL_SECONDS
+    said = "nobody was asked"
+    while loop.time() < give_up:
+        try:
+            states = await cluster.states()
+        except OrderFailed as error:
+            said = str(error)
+        else:
+            at: dict[tuple[int, int], dict[str, Any]] = {}
+            for state in states:
+                first = at.setdefault((state["shard"], state["applied"]), state)
+                if (first["hash"], first["records"]) != (state["hash"], state["records"]):
+                    both = "; ".join(f"{each['node']} has {_state(each)}" for each in (first, state))
+                    where = f"shard {state['shard']}, index {state['applied']}"
+                    return Verdict("violation", "replicas", f"two replicas differ at one index: {where}: {both}")
+            said = f"indexes {sorted(at)} of {len(states)} replicas"
+            if len(at) == cluster.shards + 1:
+                return Verdict(
+                    "ok", "replicas", f"all {len(states)} replicas are equal", facts={"replicas": len(states)}
+                )
+        await asyncio.sleep(0.2)
+    return Verdict("unknown", "replicas", f"they were not level in {LEVEL_SECONDS:.0f} s: {said}")
 
 
 def _state(replica: dict[str, Any]) -> str:

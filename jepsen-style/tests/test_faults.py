@@ -73,6 +73,7 @@ def test_every_workload_has_its_name() -> None:
         "lease",
         "lock",
         "evict",
+        "redis",
     } == {*WORKLOADS}
 
 

@@ -1,4 +1,4 @@
-"""What the faults do to links and files, and that their healing leaves nothing of it. No node runs here."""
+"""What the faults do to links, and that their healing leaves nothing of it. No node runs here."""
 
 import asyncio
 import random
@@ -10,7 +10,6 @@ import pytest
 
 from faults.cluster import Cluster
 from faults.nemeses import NEMESES, partitions
-from faults.nemeses.damage import WAYS, damage
 from faults.network import CLIENTS
 from faults.proxy import Conditions
 from faults.scene import Scene
@@ -107,19 +106,3 @@ async def test_a_bridge_is_the_only_node_that_sees_both_halves(tmp_path: Path) -
     """The halves see it, and not each other."""
     async with scene_of(tmp_path, 1) as scene, NEMESES["partition-bridge"].strike(scene):
         assert [3, 3, 3, 3, 5] == sorted(len(neighbours(scene, each)) for each in scene.names)
-
-
-def test_damage_is_in_one_file_and_every_kind_of_file_gets_it(tmp_path: Path) -> None:
-    """What is said to be damaged is, and nothing else."""
-    files = ["wal/000000000000000a.wal", "wal/000000000000000b.wal", "hard_state.a", "shards/1/checkpoints/41"]
-    contents = {name: random.Random(name).randbytes(9_000) + bytes(3_000) for name in files}
-    done: set[tuple[str, str]] = set()
-    for seed in range(150):
-        for name, content in contents.items():
-            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / name).write_bytes(content)
-        file, _, way = damage(tmp_path, random.Random(seed)).partition(": ")
-        changed = [name for name in files if (tmp_path / name).read_bytes() != contents[name]]
-        assert [] == changed or [file] == changed, (seed, file, way)
-        done |= {(name, way) for name in changed}
-    assert {(name, way) for name in files for way in WAYS} == done

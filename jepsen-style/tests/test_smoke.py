@@ -6,6 +6,7 @@ import pytest
 
 from faults.history import read_history
 from faults.runner import Plan, outcome, run
+from faults.workloads.redis_lists import WAYS
 
 SECONDS = 10.0
 SEED = 20_261_123
@@ -18,8 +19,8 @@ SEED = 20_261_123
         ("append", "kill-all", "grpcio"),
         ("counter", "lost-replies", "http2"),
         ("sessions", "partition-leader", "grpcio"),
-        ("set", "partition-in", "http2"),
-        ("stale", "pause-leader", "grpcio"),
+        pytest.param("set", "partition-in", "http2", marks=pytest.mark.long),
+        pytest.param("stale", "pause-leader", "grpcio", marks=pytest.mark.long),
         ("bank", "failpoint", "http2"),
     ],
 )
@@ -41,3 +42,25 @@ def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
     assert "violation" == outcome(facts).kind
     assert "counter" in [each.checker for each in facts.verdicts if each.kind == "violation"]
     assert "What must not happen, and did" in (plan.folder / "report.html").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("nemesis", "bug", "kind"),
+    [("kill-leader", "", "ok"), ("flaky-links", "", "ok"), ("flaky-links", "no_dedup", "violation")],
+)
+def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: str, kind: str) -> None:
+    """They never retry, so what the bug doubles are the retries of the front."""
+    facts = run(Plan("redis", nemesis, SEED, 2 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
+    assert kind == outcome(facts).kind, outcome(facts).reason
+    assert [kind] == [each.kind for each in facts.verdicts if each.checker == "list"]
+    assert {*WAYS} <= {op.extra.get("way") for op in facts.history if op.ok}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("nemesis", "done"), [("heal", "decommissions"), ("upgrade", "rolls")])
+def test_operations_come_to_their_end_amid_mishaps(tmp_path: Path, nemesis: str, done: str) -> None:
+    """And clients see nothing that must not be."""
+    facts = run(Plan("sessions", nemesis, SEED, SECONDS, tmp_path / "run"), lambda text: None)
+    assert "ok" == outcome(facts).kind, outcome(facts).reason
+    assert facts.counts[done] > 0

@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass, field, replace
 
 from tests.simulation.lanes import Lanes
-from tests.simulation.plan import Plan, draw_plan
+from tests.simulation.plan import BUDGETS, Plan, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.shrink import shrink
 
@@ -61,6 +61,9 @@ def main() -> int:
     parser.add_argument("--calm", default="", help="settings of the seed's plan to change: name=value, with commas")
     parser.add_argument("--lanes", action="store_true", help="draw what happened, passed or not")
     parser.add_argument("--script", action="store_true", help="print the seed's plan")
+    worlds = parser.add_mutually_exclusive_group()
+    worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' ops")
+    worlds.add_argument("--damage", choices=BUDGETS, help="every seed damages disks, within this budget")
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--first", type=int, default=int(time.time()), help="the first seed of a long run")
     parser.add_argument(
@@ -76,15 +79,16 @@ def main() -> int:
         return replay(arguments)
     if arguments.hashes:
         for seed in range(arguments.first, arguments.first + arguments.hashes):
-            plan = draw_plan(seed)
+            plan = draw_plan(seed, budget=arguments.damage, planner=arguments.planner)
             print(line_of(plan, run(seed, plan)), flush=True)
         return 0
     totals, until, started = Totals(), time.monotonic() + arguments.minutes * 60, time.process_time()
     while time.monotonic() < until:
-        verdict = run(arguments.first + totals.seeds)
+        plan = draw_plan(arguments.first + totals.seeds, budget=arguments.damage, planner=arguments.planner)
+        verdict = run(plan.seed, plan)
         totals.add(verdict)
         if verdict.problems:
-            explain(draw_plan(verdict.seed), verdict, budget_s=arguments.shrink)
+            explain(plan, verdict, budget_s=arguments.shrink)
             return 1
     print(totals.report(time.process_time() - started, arguments.first))
     print("no violation")
@@ -93,7 +97,7 @@ def main() -> int:
 
 def replay(arguments: argparse.Namespace) -> int:
     """One seed, whole or in part."""
-    plan = draw_plan(arguments.seed)
+    plan = draw_plan(arguments.seed, budget=arguments.damage, planner=arguments.planner)
     for change in filter(None, arguments.calm.split(",")):
         name, _, value = change.partition("=")
         kind = type(getattr(plan, name))
@@ -125,7 +129,10 @@ def line_of(plan: Plan, verdict: Verdict) -> str:
 def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
     """What is needed to understand a failure: the seed, the shortest script that still fails, and its lanes."""
     problem = verdict.problems[0]
-    print(f"seed {plan.seed} FAILED; replay it with: make sim SEED={plan.seed}\n  {problem}")
+    command = f"make sim SEED={plan.seed}" + (
+        f" DAMAGE={plan.budget}" if plan.budget else " PLANNER=1" if plan.planner else ""
+    )
+    print(f"seed {plan.seed} FAILED; replay it with: {command}\n  {problem}")
     print(f"its script has {len(plan.faults)} faults; looking for the shortest that fails ...", flush=True)
     small, kept = shrink(plan, problem, budget_s=budget_s)
     lanes = Lanes(plan.nodes + plan.spares)
@@ -142,7 +149,7 @@ def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
     for found in again.problems:
         print(found)
     faults = ",".join(map(str, kept)) or "none"
-    print(f"replay it with: make sim SEED={plan.seed} FAULTS={faults}" + (f" CALM={','.join(calm)}" if calm else ""))
+    print(f"replay it with: {command} FAULTS={faults}" + (f" CALM={','.join(calm)}" if calm else ""))
 
 
 if __name__ == "__main__":

@@ -150,7 +150,8 @@ class StaleReader:
         self.random = random.Random(f"stale reader {self.world.seed}")
 
     def start(self) -> None:
-        self.world.after(self.random.randrange(1, STALE_EVERY_MS) * MS, self._next, kind=Kind.CLIENT)
+        every_ms = max(STALE_EVERY_MS, self.world.plan.pause_ms_max // 4)
+        self.world.after(self.random.randrange(1, every_ms) * MS, self._next, kind=Kind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 def not_converged(world: World) -> list[str]:
     """What is not level or not in its place yet."""
     problems = [f"a copy of node {each.node} still runs" for each in world.impostors if not each.condemned]
+    problems += world.budget.unrepaired()
     states: dict[ShardId, set[tuple[int, int]]] = {}
     directories: dict[int, Directory] = {}
     for node in world.nodes.values():
@@ -37,6 +38,8 @@ def not_converged(world: World) -> list[str]:
         for replica in engine.replicas.values():
             if replica.replica_id in replica.raft.configuration.voters and not replica.raft.promotable():
                 problems.append(f"replica {replica.replica_id} is a voter and can never lead")
+            if replica.raft.vote_floor is not None:
+                problems.append(f"replica {replica.replica_id} still has the floor {replica.raft.vote_floor}")
             if replica.machine is None:
                 problems.append(f"replica {replica.replica_id} has no state at the end")
             else:

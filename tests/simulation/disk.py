@@ -32,10 +32,21 @@ class SimulatedCrash(Exception):
     """Raised by the operation at which the test asked the machine to stop (`crash_at`); that operation did nothing."""
 
 
+@dataclass(frozen=True, slots=True)
+class Written:
+    """One write in a file's journal."""
+
+    offset: int
+    before: bytes
+    after: bytes
+    syncs: int
+    """Of the file, before this write."""
+
+
 class _Inode:
     """One file's bytes: on the platter, and in the page cache above it."""
 
-    __slots__ = ("dirty", "durable", "durable_size", "locked_by", "lost", "number", "size")
+    __slots__ = ("dirty", "durable", "durable_size", "journal", "locked_by", "lost", "number", "size", "syncs")
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -49,6 +60,13 @@ class _Inode:
         self.size = 0
         """As the processes see it."""
         self.locked_by: SimulatedFile | None = None
+        self.journal: list[Written] = []
+        self.syncs = 0
+
+    def read(self, length: int, offset: int) -> bytes:
+        first, start = divmod(offset, PAGE_BYTES)
+        last = (offset + length - 1) // PAGE_BYTES
+        return b"".join([self.page(number) for number in range(first, last + 1)])[start : start + length]
 
     def page(self, number: int) -> bytes | bytearray:
         found = self.dirty.get(number) or self.lost.get(number)
@@ -68,6 +86,7 @@ class _Inode:
         self.durable_size = max(self.durable_size, min(self.size, (number + 1) * PAGE_BYTES))
 
     def sync(self) -> None:
+        self.syncs += 1
         for number in list(self.dirty):
             self.write_back(number)
         self.durable_size = self.size
@@ -134,6 +153,8 @@ class SimulatedFile:
         self._disk.step("pwrite", self.path)
         room = self._disk.room_for(inode)
         view = memoryview(data)[: max(0, room - offset)] if offset + len(data) > room else memoryview(data)
+        if self._disk.journals:
+            inode.journal.append(Written(offset, inode.read(len(view), offset), bytes(view), inode.syncs))
         position, taken = offset, 0
         while taken < len(view):
             number, start = divmod(position, PAGE_BYTES)
@@ -148,13 +169,14 @@ class SimulatedFile:
 
     def pread(self, length: int, offset: int) -> bytes:
         inode = self._live()
-        self._disk.raise_fault("pread", self.path)
-        length = max(0, min(length, inode.size - offset))
-        if length == 0:
-            return b""
-        first, start = divmod(offset, PAGE_BYTES)
-        last = (offset + length - 1) // PAGE_BYTES
-        return b"".join([inode.page(number) for number in range(first, last + 1)])[start : start + length]
+        try:
+            self._disk.raise_fault("pread", self.path)
+        except OSError:
+            # A node cannot tell a passing read error from a bad sector.
+            if self.path.endswith(".wal"):
+                self._disk.damaged.add(self.path)
+            raise
+        return inode.read(max(0, min(length, inode.size - offset)), offset)
 
     def fdatasync(self) -> None:
         inode = self._live()
@@ -192,7 +214,7 @@ class SimulatedFile:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
         inode.size = max(inode.size, size)
 
-    def drop_cache(self) -> None:
+    def drop_cache(self, end: int = 0) -> None:
         self._live().lost.clear()
 
     def lock(self) -> bool:
@@ -238,6 +260,8 @@ class SimulatedDisk:
         crash_error: `SimulatedCrash`; the simulator has one of its own, which no handler of the code under test catches.
         capacity_bytes: writes beyond it raise ENOSPC. None: endless.
         generation: +1 per crash; files opened before it are unusable.
+        journals: whether files remember their writes, for `writes_to`.
+        damaged: the paths that `damage` or `flip_bit` have ever changed.
     """
 
     def __init__(self, random: Random, *, capacity_bytes: int | None = None) -> None:
@@ -247,6 +271,8 @@ class SimulatedDisk:
         self.crash_at: int | None = None
         self.crash_error: type[BaseException] = SimulatedCrash
         self.generation = 0
+        self.journals = False
+        self.damaged: set[str] = set()
         self._visible: _Namespace = {"": None, ".": None, "/": None}
         self._durable: _Namespace = dict(self._visible)
         self._pending: list[_NameChange] = []
@@ -309,6 +335,9 @@ class SimulatedDisk:
     def fsync_directory(self, path: str) -> None:
         self._require_directory(path)
         self.step("fsync_directory", path)
+        self._make_durable(path)
+
+    def _make_durable(self, path: str) -> None:
         # Whatever touches a name in this directory becomes durable, and before it what that depends on.
         needed: set[str] = set()
         chosen: list[bool] = []
@@ -404,10 +433,36 @@ class SimulatedDisk:
                     return False
         return True
 
+    def content(self, path: str) -> bytes:
+        """A whole file, as the processes see it. Never fails."""
+        inode = self._file(path)
+        return inode.read(inode.size, 0)
+
+    def writes_to(self, path: str) -> list[Written]:
+        """Oldest first; see `journals`."""
+        return self._file(path).journal
+
+    def damage(self, path: str, content: bytes | None) -> None:
+        """The file has this content from now on, on the platter and for readers. None: its name is gone."""
+        inode = self._file(path)
+        self.damaged.add(path)
+        if content is None:
+            self._make_durable(parent_of(path))
+            del self._visible[path]
+            self._durable.pop(path, None)
+            return
+        for number in range(_pages(max(inode.size, len(content)))):
+            page = content[number * PAGE_BYTES : (number + 1) * PAGE_BYTES].ljust(PAGE_BYTES, b"\0")
+            if page != inode.page(number):
+                inode.page_to_write(number)[:] = page
+                inode.write_back(number)
+        if len(content) != inode.size:
+            inode.size = inode.durable_size = len(content)
+
     def flip_bit(self, path: str, offset: int, bit: int) -> None:
         """Bit rot: one bit of what is on the platter changes, and with it what a reader sees."""
-        inode = self._visible[path]
-        assert inode is not None, f"{path} is a directory"
+        inode = self._file(path)
+        self.damaged.add(path)
         assert 0 <= offset < inode.size, f"offset {offset} is outside of {path} ({inode.size} bytes)"
         number, start = divmod(offset, PAGE_BYTES)
         page = bytearray(inode.durable.get(number, _ZERO_PAGE))
@@ -446,6 +501,11 @@ class SimulatedDisk:
         return sum(_pages(inode.size) for inode in self._files()) * PAGE_BYTES
 
     # --- Inside ---
+
+    def _file(self, path: str) -> _Inode:
+        inode = self._visible[path]
+        assert inode is not None, f"{path} is a directory"
+        return inode
 
     def _change(self, change: _NameChange) -> None:
         _apply(self._visible, change)

@@ -4,13 +4,15 @@ Rules of this file:
 - a fault that finds nothing to act on (the node is down, nobody leads) does nothing: any part of a script can be run;
 - nothing is done to nodes that have been healed;
 - **bits flip** where the design says what must happen. In a checkpoint: it is not used, an older one is, or the leader sends
-  its own. In one copy of the hard state: the other is used. In the log before its watermark: the process ends or refuses
-  to start, and stays away for good. In no case is a wrong value served, and no more than the one node is concerned.
+  its own. In one copy of the hard state: the other is used. In the log before its watermark: it is repaired, or, below the
+  feature level for that, the node refuses to start for good. No wrong value is served, and only the one node is concerned;
+- all other **damage** is done within the plan's budget (`budget.py`).
 """
 
 from __future__ import annotations
 
 import errno
+import random
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -104,10 +106,17 @@ def _do(world: World, fault: Fault) -> None:
             for each in world.nodes.values():
                 if each.host is not None:
                     each.end("the power fails everywhere", fault.how, fault.for_ms)
+        case "lose" if node is not None:
+            node.held_down, node.lost_ns = True, max(1, world.now_ns)
+            if node.host is not None:
+                node.end("it is lost", "torn", 1)
         case "copy" if node is not None:
             node.copy = node.disk.survivor()
         case "clone" if node is not None:
             _clone(node, fault)
+        case _ if node is not None and fault.kind.startswith("damage "):
+            target = fault.kind.removeprefix("damage ")
+            world.budget.damage(node, target=target, kind=fault.how, draw=random.Random(fault.number))
         case _ if node is not None and fault.kind == "flip":
             _flip(node, fault)
         case _ if node is not None and node.host is not None:

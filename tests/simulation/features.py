@@ -10,6 +10,7 @@ from tests.simulation.feature import Feature
 from tests.simulation.leasing import Leasing, Locking
 from tests.simulation.plan import Plan, draw_plan
 from tests.simulation.quotas import Quotas
+from tests.simulation.steering import Steering
 from tests.simulation.watching import Watching
 
 FEATURES: dict[str, type[Feature]] = {
@@ -27,6 +28,8 @@ SHARE = 0.4
 
 def features_of(plan: Plan) -> list[type[Feature]]:
     """Each is drawn by itself: a new one leaves the others as they were."""
+    if plan.planner:
+        return [Steering, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
         return [FEATURES[name] for name in plan.features]
     drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]

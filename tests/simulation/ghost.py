@@ -121,6 +121,8 @@ class Ghost:
         """The latest shard time that any replica has applied."""
         self.on_applied: list[Callable[[Machine], None]] = []
         """Called after each event in which a replica has applied entries."""
+        self.on_configured: list[Callable[[SimulatedNode, Replica], None]] = []
+        """Called after each event in which a leader has appended a configuration."""
         self.tally: dict[str, int] = {}
         """How often what happened: events of engines, faults, checks."""
 
@@ -234,6 +236,9 @@ class Ghost:
             self._fail("leader append-only", replica, f"the log shrinks from {seen.last_index} to {log.last_index}")
         if log.last_index != seen.last_index or log.last_term != seen.last_term:
             self._on_log(replica, ghost, seen)
+            if raft.role is Role.LEADER and raft.configuration_index > seen.last_index:
+                for check in self.on_configured:
+                    check(node, replica)
         if log.commit > seen.commit:
             self._on_commit(replica, ghost, seen.commit)
         machine = replica.machine
@@ -285,7 +290,8 @@ class Ghost:
             self.count("truncations")
             floor = self._floor(replica.replica_id, ghost)
             kept, committed = raft.log.term(Index(floor)), ghost.terms.get(floor, (None, 0))[0]
-            if raft.last_index < floor or (kept is not None and committed is not None and kept != committed):
+            lacks = raft.last_index < floor or (kept is not None and committed is not None and kept != committed)
+            if lacks and not _covers(raft.vote_floor, ghost, floor):
                 self._fail(
                     "acknowledged entries",
                     replica,
@@ -384,7 +390,12 @@ class Ghost:
         promises = self._promises.setdefault(voter, _Promises())
         if term >= promises.term:
             promises.term, promises.vote = term, candidate
-        kept = hard_state_left(node, self._world.cluster).get(voter, HardState())
+        try:
+            kept = hard_state_left(node, self._world.cluster).get(voter, HardState())
+        except (Corruption, UnsupportedVersion):
+            if not self._world.plan.may_refuse(node.node):
+                raise
+            return  # It would not start again.
         if kept.term < term or (kept.term == term and kept.vote != candidate):
             self._world.fail(
                 "promise before fsync", f"{voter} votes for {candidate} in term {term}; on its platter is {kept}"
@@ -402,19 +413,19 @@ class Ghost:
         return floor
 
     def _survives(self, replica: ReplicaId, index: Index, term: int) -> bool:
-        """Whether the replica, wherever it is, has the entry of this term on its platter; or had, before a bit flipped in the
-        one log that may be damaged: its node answers no more, so nobody is elected who lacks what it acknowledged."""
+        """Whether the replica, wherever it is, has the entry of this term on its platter; or had, before its disk was damaged.
+        Then it votes for nobody who lacks what it acknowledged (`_check_kept`), or its node answers no more."""
+        acknowledged = self._promises.get(replica, _Promises()).acknowledged.get(term, 0) >= index
         for node in self._world.nodes.values():
             engine, wal = node.engine, self.wal_of(node)
             if wal is not None and replica in wal.replicas():
                 log = wal.log(replica)
-                if index <= log.start_index:
+                if index <= log.start_index or (acknowledged and node.disk.damaged):
                     return True
                 return log.term(index) == term and (engine is None or entry_survives(node.disk, wal, replica, index))
-        if not any(node.flipped_segment >= 0 and self.wal_of(node) is None for node in self._world.nodes.values()):
-            return False
-        promises = self._promises.get(replica)
-        return promises is not None and promises.acknowledged.get(term, 0) >= index
+        return acknowledged and any(
+            node.disk.damaged and self.wal_of(node) is None for node in self._world.nodes.values()
+        )
 
     # --- Ends and starts ----------------------------------------------------------------------------------------------
 
@@ -427,7 +438,7 @@ class Ghost:
         try:
             left = log_left(node, self._world.cluster)
         except (Corruption, UnsupportedVersion) as damage:
-            if self._world.plan.flips_node != node.node:
+            if not self._world.plan.may_refuse(node.node):
                 self._world.fail("corruption", f"after the end of node {node.node}: {damage}")
             return
         self._left[node.node] = left
@@ -438,7 +449,7 @@ class Ghost:
         """What the new process knows of everything that was promised."""
         self._left.pop(node.node, None)
         if node.engine is not None and node.node in self._wals:
-            if node.flipped_segment in node.engine.wal._tail.segments:
+            if node.flipped_segment in node.engine.wal._tail.segments and not node.engine.wal.vacating:
                 self._world.fail(
                     "unnoticed damage",
                     f"node {node.node} goes on with segment {node.flipped_segment}, where a bit flipped",
@@ -463,8 +474,13 @@ class Ghost:
                 )
             log = wal.log(replica)
             floor = self._floor(replica, self.log(log.shard))
-            if log.last_index() < floor:
-                self._world.fail("forgotten", f"{replica} acknowledged {floor}, and its log ends at {log.last_index()}")
+            if log.last_index() < floor and not _covers(wal.floor(replica), self.log(log.shard), floor):
+                self._world.fail(
+                    "forgotten",
+                    f"{replica} acknowledged {floor}; its log ends at {log.last_index()}, its floor is {wal.floor(replica)}",
+                )
+            if wal.floor(replica) is not None and not node.disk.damaged:
+                self._world.fail("corruption", f"{replica} is in limbo, and nobody has damaged node {node.node}")
 
     # --- Now and then -------------------------------------------------------------------------------------------------
 
@@ -508,7 +524,7 @@ class Ghost:
         try:
             left = log_left(node, self._world.cluster)
         except (Corruption, UnsupportedVersion) as damage:
-            if self._world.plan.flips_node != node.node:
+            if not self._world.plan.may_refuse(node.node):
                 self._world.fail("corruption", f"a power cut of node {node.node} now: {damage}")
             return []
         self._check_kept(node, left)
@@ -516,6 +532,11 @@ class Ghost:
 
     def _fail(self, kind: str, replica: Replica, text: str) -> None:
         self._world.fail(kind, f"shard {replica.shard}, replica {replica.replica_id}: {text}")
+
+
+def _covers(vote_floor: tuple[Term, Index] | None, ghost: _GhostLog, index: int) -> bool:
+    """Whether a replica with this floor votes only for logs that have the committed entry."""
+    return vote_floor is not None and vote_floor >= (ghost.terms.get(index, (0, 0))[0], index)
 
 
 def _match(one: ReplicaLog, other: ReplicaLog) -> bool:

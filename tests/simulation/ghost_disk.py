@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import ClusterId, Index, ReplicaId
 from raftcache.raft.messages import HardState
 from raftcache.storage.hard_state import HardStateFiles
 from raftcache.storage.wal import Wal
+from raftcache.storage.wal_format import position_of
 from tests.simulation.constants import DATA, WAL
 from tests.simulation.disk import SimulatedDisk
 
@@ -30,9 +31,20 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
         return True  # in a checkpoint
     if place >= len(log._offsets):
         return False
-    segment = log._find_segment(log._segment_of(index))
+    segment = log._find_segment(log.segment_of(index))
     start = log._offsets[place]
-    return disk.survives(segment.path, start - HEAD_BYTES, start + log._lengths[place])
+    if segment.path in disk.damaged and position_of(segment.number, start) <= wal.durable()[0]:
+        return True  # The node has done its part.
+    if disk.survives(segment.path, start - HEAD_BYTES, start + log._lengths[place]):
+        return True
+    if not wal.stats.moved_bytes:
+        return False
+    # It may just have been written again, and still lie at its old place.
+    try:
+        left = Wal.open(disk.survivor(), LOG, WAL, (wal._tail.cluster, wal._node), create=False, fatal=_fatal)
+    except (Corruption, UnsupportedVersion):
+        return bool(disk.damaged)
+    return left.log(replica).term(index) == log.term(index) or left.floor(replica) is not None
 
 
 def hard_state_left(node: SimulatedNode, cluster: ClusterId) -> dict[ReplicaId, HardState]:

@@ -62,6 +62,8 @@ def choose_core(world: World) -> frozenset[NodeId]:
     if world.plan.flips_node and world.plan.flips_node not in out:
         # Its state may be waiting for a snapshot; it is not what a group should depend on.
         out = [NodeId(world.plan.flips_node)]
+    if world.plan.planner:
+        out = [node for node in able if world.nodes[node].lost_ns]
     while out:
         core = frozenset(able) - set(out)
         if all(_keeps_majority(half, core, world) for half in _halves(world)) and all(

@@ -128,6 +128,7 @@ class SimulatedNetwork:
         message: InstallSnapshot,
         reader: OutgoingCheckpoint,
         on_done: Callable[[bool], None],
+        pace: Callable[[], int],
     ) -> None:
         world, owner, life = self._world, self._owner, self._owner.life
         over = False
@@ -171,6 +172,10 @@ class SimulatedNetwork:
 
     def connected(self, node: NodeId) -> bool:
         return self._world.connected(self._owner.node, node)
+
+    def stranger_at(self, node: NodeId) -> bool:
+        del node
+        return False
 
     def resting(self, node: NodeId) -> bool:
         del node

@@ -31,6 +31,7 @@ from tests.simulation.kinds import Kind
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import NoObserver
 from tests.simulation.plan import Extremes
+from tests.simulation.sleeping import Sleepers
 from tests.simulation.state import simulated_state_store
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ class SimulatedNode:
         self.port = PORT_BASE + node
         self.disk = SimulatedDisk(random.Random(f"disk {world.seed} {node}"))
         self.disk.crash_error = Crashed
+        self.disk.journals = bool(world.plan.budget)
         drift = world.plan.clock_drift_percent
         speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
         self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
@@ -123,6 +125,8 @@ class SimulatedNode:
         """The kind of message after which the process ends, and how many of them still pass."""
         self.held_down = False
         """Nobody starts it for now."""
+        self.lost_ns = 0
+        """Since when it is down until the cluster has healed without it; 0: it is not."""
         self.condemned = ""
         """Why it refuses to start for good: damage that the design says it must not go on with."""
         self.impostor = False
@@ -136,6 +140,7 @@ class SimulatedNode:
         self.flipped_segment = -1
         """The segment of the log in which a bit flipped, before what is proven to have been synced."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
+        self._sleepers = Sleepers(world)
         self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
         self._soon_ns = 0
         self.degraded = world.plan.degraded if node == 1 else ""
@@ -175,11 +180,15 @@ class SimulatedNode:
             open_state=lambda replica, shard: simulated_state_store(
                 data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
             ),
+            cpu_ns=lambda: 0,
+            memory_free=lambda: 1 << 40,
             disk_free=lambda: 1 << 40,
             fatal=self.fatal,
             observer=WorldObserver(self),
         )
-        entry = DirectoryNode(self.node, f"n{self.node}", address, address, address)
+        entry = DirectoryNode(
+            self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()
+        )
         self.host = Host(surroundings, home, entry=entry, version="simulated", build="interpreted")
         self.host.open()
         world.note(self.node, "start")
@@ -223,7 +232,7 @@ class SimulatedNode:
             self.disk.kill()
         except (Corruption, UnsupportedVersion) as damage:
             self.host = None
-            if self.world.plan.flips_node == self.node:
+            if self.world.plan.may_refuse(self.node):
                 # As it should: it may have promised what it no longer knows.
                 self.condemned = str(damage)
                 self.disk.kill()
@@ -257,7 +266,7 @@ class SimulatedNode:
         self.disk.crash_at = None
         self.armed = ""
         self.world.wake(self)
-        self.paused_until = self.disk_slow_until = 0
+        self.paused_until = self.disk_slow_until = self.lost_ns = 0
         self.held_down = False
         self.restart()
 
@@ -273,6 +282,7 @@ class SimulatedNode:
         self._tick_later(self.tick_ns)
         # Not `host.tick`: what the engine raises is a finding here, and no reason to end the process.
         if self.host is not None and self.host.engine is not None:
+            self._sleepers.check(self.host.engine)
             self.host.engine.tick()
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:

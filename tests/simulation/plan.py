@@ -8,8 +8,8 @@ Rules of this file:
   message in flight, its random numbers are injected (`Extremes` draws their ends), its ticks come when the world says so,
   and some faults here are calls that are legal at any moment (a campaign, a checkpoint, a state that is given up).
 
-Faults that nobody promises to survive are kept within their budget: bits flip on one node at most, and what a flip may do
-to that node is stated in `faults.py`.
+Faults that nobody promises to survive are kept within their budget: see `budget.py`. In worlds without one, bits flip on
+one node at most (`faults.py`).
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.feature_level import BASE, NEWEST, REPAIR
+from raftcache.node.cluster_settings import ClusterSettings
+from raftcache.node.placement import Site
 from raftcache.node.settings import MS, EngineSettings
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
+from tests.simulation.damage import DAMAGE
 
 SAFETY_MS = 8_000
 """Simulated time under faults."""
@@ -28,6 +31,9 @@ ENDS = ("kill", "cut", "torn")
 """How a node ends: kill -9 (nothing is lost), a power cut (all that was not synced), one that tears (a random part)."""
 PROMISES = ("VoteReply", "AppendReply", "RequestVote", "Append", "InstallSnapshot", "TimeoutNow")
 """Messages after which a node may be made to end at once."""
+BUDGETS = ("minority", "scattered", "beyond")
+FIRST_DAMAGED_SEED = 1060
+"""Lower seeds have no budget for damage: tests name them for other faults."""
 
 
 class Extremes(random.Random):
@@ -132,8 +138,32 @@ class Plan:
     """At the beginning. Some clusters still write what the last release reads."""
     upgrade_ms: int = 0
     """When the feature level is raised; 0: never."""
+    budget: str = ""
+    """How much damage disks may do: see `budget.py`."""
+    planner: bool = False
+    """The planner runs, and an operator files ops: see `steering.py`."""
+    zones: int = 1
+    moves_max: int = 8
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
+
+    def cluster_settings(self) -> ClusterSettings:
+        """The planner is either impatient or off."""
+        settings = ClusterSettings(read_leases=self.read_leases, ops_moves_max=self.moves_max)
+        if self.planner:
+            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
+        if self.feature_level < NEWEST:
+            return settings
+        return replace(settings, heal=False, balance=False, balance_leaders=False)
+
+    def site_of(self, node: int) -> Site:
+        """With the planner, the last spare shares the host of the first node."""
+        host = 1 if node == self.nodes + self.spares else node
+        return Site(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Site()
+
+    def may_refuse(self, node: int) -> bool:
+        """Whether the node may find damage with which it does not start."""
+        return self.budget == "beyond" or (node == self.flips_node and self.feature_level < REPAIR)
 
     def only(self, chosen: list[int]) -> Plan:
         """The same plan with these of its faults."""
@@ -157,8 +187,124 @@ class _Script:
             at_ms += 1 + self.draw.randrange(2 * mean_ms)
 
 
-def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS) -> Plan:
-    """The plan of a seed."""
+def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
+    """The plan of a seed. Unless a `budget` is given, a third of the seeds draw one, and a fifth the planner."""
+    if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
+        budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
+        planner = not budget and random.Random(f"planner {seed}").random() < 0.3
+    plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
+    plan = _with_damage(plan, budget) if budget else plan
+    return sleepy(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+
+
+def sleepy(plan: Plan) -> Plan:
+    """Groups fall asleep at once, and clients pause for long enough that faults meet them asleep."""
+    draw = random.Random(f"sleepy {plan.seed}")
+    # Between dense faults nobody falls asleep. Damage and copies keep theirs, which depend on each other.
+    faults = [
+        fault
+        for fault in plan.faults
+        if plan.budget or plan.clones or fault.kind == "lose" or (fault.at_ms > 3_000 and draw.random() < 0.2)
+    ]
+    kind, (node, to) = draw.choice(["isolate", "isolate", "cut one way"]), draw.sample(range(1, plan.nodes + 1), 2)
+    faults.append(Fault(draw.randrange(2_500, 4_000), kind, node, to=to, for_ms=5_000))
+    return replace(
+        plan,
+        settings=replace(plan.settings, sleep_after_ticks=draw.choice([1, 1, 3])),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        features=draw.choice([(), (), plan.features]),
+        operate_every_ms=5 * plan.operate_every_ms,
+        loss=min(plan.loss, 0.05),
+        sync_ms_max=min(plan.sync_ms_max, 100),
+        delay_ms_max=min(plan.delay_ms_max, 50),
+        pause_ms_max=draw.choice([2_000, 6_000]),
+        clients=2,
+        counters=draw.choice([0, 0, 1]),
+        pipelines=0,
+    )
+
+
+def _with_planner(plan: Plan) -> Plan:
+    """Few clients, two spares, and mostly a node that is lost. Faults also hit the spares, and aim at the catalog's leader."""
+    draw = random.Random(f"steered {plan.seed}")
+    plan = replace(plan, nodes=draw.choice([3, 3, 4, 5]), spares=2, flips_node=0, operate_every_ms=1)
+    share = draw.choice([0.2, 0.5, 1])
+    script = _Script(draw, plan.safety_ms, [fault for fault in _faults(plan, draw) if draw.random() < share])
+    script.every(8_000, lambda t: Fault(t, "crash leader", for_ms=draw.choice([200, 3_000]), how=draw.choice(ENDS)))
+    if draw.random() < 0.8:
+        script.faults.append(Fault(draw.randrange(plan.safety_ms), "lose", draw.randint(1, plan.nodes + plan.spares)))
+    return replace(
+        plan,
+        planner=True,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        shards=draw.choice([2, 4]),
+        zones=draw.choice([1, 2, 3]),
+        moves_max=draw.choice([1, 8]),
+        # A move takes a dozen round trips and syncs.
+        loss=min(plan.loss, 0.05),
+        delay_ms_max=min(plan.delay_ms_max, draw.choice([10, 100])),
+        sync_ms_max=min(plan.sync_ms_max, draw.choice([20, 100])),
+        clients=2,
+        counters=1,
+        pipelines=0,
+        pause_ms_max=400,
+        feature_level=NEWEST,
+        upgrade_ms=0,
+        operate_every_ms=0,
+        births_ms=(),
+        clones=False,
+        degraded="",
+        slow_node_ticks=0,
+        left_out="down",
+    )
+
+
+def _with_damage(plan: Plan, budget: str) -> Plan:
+    """Rounds of damage beside the plan's other faults. Its victims are down meanwhile, or end soon after, or run on."""
+    draw = random.Random(f"damage {plan.seed}")
+    faults = [fault for fault in plan.faults if fault.kind not in ("flip", "copy", "clone")]
+    if draw.random() < 0.7:
+        # Damage tells little where nothing gets written.
+        faults = [fault for fault in faults if fault.at_ms > 2_500 and draw.random() < 0.4]
+        plan = replace(plan, loss=min(plan.loss, 0.01), delay_ms_max=10, sync_ms_max=20)
+    kinds = draw.sample(sorted(DAMAGE), draw.choice([2, 5, len(DAMAGE)]))
+    targets = draw.choice([["log"], ["log", "log", "log", "hard state", "checkpoint"]])
+    for at_ms in range(plan.safety_ms - 200, 3_000, -draw.choice([900, 2_500, 4_000])):
+        stop_ms = draw.choice([-1, -1, 100, None])
+        victims = {"minority": 1, "beyond": draw.randint(1, plan.nodes)}.get(budget, plan.nodes)
+        for node in draw.sample(range(1, plan.nodes + 1), victims):
+            if stop_ms is not None:
+                faults.append(Fault(at_ms + stop_ms, "crash", node, for_ms=50, how=draw.choice(ENDS)))
+            faults += [
+                Fault(
+                    at_ms, f"damage {draw.choice(targets)}", node, how=draw.choice(kinds), number=draw.getrandbits(30)
+                )
+                for _ in range(draw.choice([1, 2, 4]))
+            ]
+    if budget == "scattered":
+        # An operator might remove the replica that has the last copy.
+        plan = replace(plan, operate_every_ms=0)
+    return replace(
+        plan,
+        budget=budget,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        settings=replace(plan.settings, scrub_bytes_per_second=draw.choice([16 << 20, 64 << 20])),
+        feature_level=NEWEST,
+        upgrade_ms=0,
+        pause_ms_max=120,
+        clients=2,
+        counters=1,
+        pipelines=0,
+        flips_node=0,
+        one_at_a_time=False,
+        # A repair may need every other node, and a new shard has no other node at first.
+        left_out="none",
+        degraded="",
+        births_ms=(),
+    )
+
+
+def _draw_plan(seed: int, safety_ms: int) -> Plan:
     draw = random.Random(f"plan {seed}")
     more = random.Random(f"more {seed}")
     """For what came later: what `draw` makes of a seed stays."""
@@ -249,6 +395,7 @@ def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
         patience_ns=patience_ns,
         election_timeout_ticks=election_timeout_ticks,
         heartbeat_ticks=election_timeout_ticks // 5,
+        sleep_after_ticks=0,
         log_bytes_per_checkpoint=draw.choice([2_000, 20_000, 1 << 20]),
         trailing_log_bytes=draw.choice([0, 1_000]),
         log_bytes_max=draw.choice([200 << 10, 1 << 30]),

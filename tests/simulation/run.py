@@ -19,11 +19,14 @@ from tests.simulation.liveness import heal_a_majority
 from tests.simulation.operator import Operator
 from tests.simulation.pipelines import Pipeline
 from tests.simulation.plan import Plan
+from tests.simulation.steering import unhealed
 from tests.simulation.world import Problem, World
 
 HEAL_MS = 20_000
 """Within this, after everything healed, every shard has a leader, every change of membership has come to its end, all
 replicas are level and their hashes equal."""
+HOPE_MS = 5_000
+"""For which clients go on in a cluster that was damaged beyond the budget: time for a repair and two elections."""
 MOMENT_MS = 1_000
 """For which clients go on in a healed cluster."""
 
@@ -130,7 +133,16 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     world.run_until(world.plan.safety_ms * MS)
     if world.problems:
         return
+    if world.plan.budget == "beyond":
+        _hope(world, actors)
+        return
     verdict.live_ms = heal_a_majority(world)
+    if (
+        world.plan.planner
+        and run_until(world, lambda: not unhealed(world), bound_ms=HEAL_MS) < 0
+        and not world.problems
+    ):
+        world.fail("healing", "; ".join(unhealed(world)))
     world.run_until(world.now_ns + MOMENT_MS * MS)
     if world.problems:
         return
@@ -152,6 +164,22 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     ):
         if found:
             world.fail(kind, f"{found[0]} ({len(found)} in all)")
+    world.ghost.compare()
+
+
+def _hope(world: World, actors: _Actors) -> None:
+    """Beyond the budget nothing has to heal, but whatever answers must be right."""
+    world.ends = True
+    world.heal(frozenset(world.nodes))
+    world.run_until(world.now_ns + HOPE_MS * MS)
+    engines = [node.engine for node in world.nodes.values() if node.engine is not None]
+    led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.leads}
+    if len(led) <= world.plan.shards:
+        world.ghost.count("worlds with a stopped shard")
+    actors.stop()
+    world.run_until(world.now_ns + world.plan.client_timeout_ms * MS)
+    if not world.problems and (found := violations(actors.history)):
+        world.fail("linearizability", f"{found[0]} ({len(found)} in all)")
     world.ghost.compare()
 
 

@@ -30,7 +30,7 @@ def simulated_state_store(directory: str, *, disk: Disk, post: Post, free_bytes_
         verifier=InlineVerifier(disk),
         background=InlineBackground(post),
         post=post,
-        config=StateConfig(copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
+        config=StateConfig(follow_bytes_min=0, copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
     )
 
 

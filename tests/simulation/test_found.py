@@ -70,7 +70,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     victim.end("a power cut", "cut", 60_000)
     world.ghost._left.pop(victim.node)
     assert not world.ghost._survives(raft.id, raft.commit, raft.term), "nobody damaged anything: it is lost"
-    victim.flipped_segment = 1
+    victim.disk.damaged.add("a segment")
     assert world.ghost._survives(raft.id, raft.commit, raft.term)
     assert not world.ghost._survives(raft.id, Index(raft.last_index + 1), raft.term)
 

@@ -17,7 +17,7 @@ SEEDS = range(1000, 1060)
 """The gate: about a minute of CPU time."""
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS[:20], *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[20:])])
 def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:
     """Crashes, failing disks, cuts, loss, pauses, jumping clocks, replicas and leaders moved about: no invariant is ever
     violated, a healed majority commits within its bound, and all converge."""
@@ -101,6 +101,7 @@ def test_a_patch_whose_target_is_gone_is_no_patch() -> None:
         Patches().set(run, "there_is_no_such_name", None)
 
 
+@pytest.mark.long
 def test_a_bug_ends_with_its_block() -> None:
     """What the zoo breaks is whole again afterwards."""
     assert len(BUGS) >= 12
@@ -115,6 +116,7 @@ def test_a_bug_ends_with_its_block() -> None:
 # --- What a failure prints -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_failing_script_is_shrunk_to_what_matters() -> None:
     """Of a script of many faults the shrinker leaves those without which it passes; the same few fail again."""
     with broken("sessions_left_out"):

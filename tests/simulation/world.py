@@ -25,8 +25,9 @@ from zlib import crc32
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.kv.slots import slot_of
 from raftcache.node.api import ReplySink, Request
-from raftcache.node.directory import ClusterSettings, first_directory
+from raftcache.node.directory import first_directory
 from raftcache.node.settings import MS
+from tests.simulation.budget import Budget
 from tests.simulation.clients import visit
 from tests.simulation.constants import PORT_BASE
 from tests.simulation.ghost import Ghost
@@ -72,6 +73,7 @@ class World:
         """Nodes that nothing happens to any more; empty in the safety phase."""
         self.problems: list[Problem] = []
         self.ghost = Ghost(self)
+        self.budget = Budget(self)
         self.history = History()
         """What clients did and saw."""
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
@@ -295,7 +297,7 @@ class World:
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.host.entry for node in first if node.host is not None]
         plan = first_directory(self.cluster, entries, self.plan.shards, feature_level=self.plan.feature_level)
-        plan = replace(plan, settings=ClusterSettings(read_leases=self.plan.read_leases))
+        plan = replace(plan, settings=self.plan.cluster_settings())
         self._slot_table = plan.slot_table()
         for node in first:
             assert node.host is not None

@@ -13,30 +13,50 @@ Rules of this file:
 from __future__ import annotations
 
 import inspect
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import wraps
 from typing import Any
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
-from raftcache.kv import leases, sessions
+from raftcache.kv import layout, leases, sessions
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
 from raftcache.kv.sessions import Session, Sessions
-from raftcache.node import allotting, shares, watches
+from raftcache.node import (
+    allotting,
+    limbo,
+    membership,
+    node_log,
+    op_steps,
+    planner,
+    scales,
+    shares,
+    succession,
+    watches,
+)
 from raftcache.node import reads as node_reads
+from raftcache.node.directory import DirectoryNode
+from raftcache.node.disk_room import DiskRoom
 from raftcache.node.feed import Feed
+from raftcache.node.leaderships import Leaderships
 from raftcache.node.lifecycle import Lifecycle
+from raftcache.node.placement import Site
+from raftcache.node.pulses import SentRoll
 from raftcache.node.reads import Reads
 from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
+from raftcache.node.scrub import Scrub
+from raftcache.node.sleep import Sleep
 from raftcache.node.snapshots import Snapshots
 from raftcache.node.state_upkeep import StateUpkeep
 from raftcache.node.timekeeping import Poll, Timekeeping
 from raftcache.node.watcher import Cursor, Events
-from raftcache.raft import configuration, core
+from raftcache.raft import configuration, core, mending
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft
 from raftcache.raft.log import RaftLog
@@ -52,7 +72,7 @@ from raftcache.raft.messages import (
     Role,
 )
 from raftcache.raft.quorum import joint_index, majority_of
-from raftcache.storage import wal_format, wal_recovery
+from raftcache.storage import hard_state, wal_format, wal_recovery, wal_salvage
 from raftcache.storage.disk import OsFile
 from raftcache.storage.hard_state import HardStateFiles
 from raftcache.storage.lives import Lives
@@ -96,14 +116,19 @@ class Bug:
     what: str
     like: str
     apply: Callable[[Patches], None]
+    habitat: str | None = None
+    """Where it is hunted: "model" (`tests/raft/limbo_model.py`), worlds with the "planner" or this budget for damage, or any.
+    "tests": a test that names it catches it, and `make zoo` leaves it out."""
 
 
 BUGS: dict[str, Bug] = {}
 
 
-def _bug(what: str, like: str) -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
+def _bug(
+    what: str, like: str, habitat: str | None = None
+) -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
     def register(apply: Callable[[Patches], None]) -> Callable[[Patches], None]:
-        BUGS[apply.__name__] = Bug(apply.__name__, what, like, apply)
+        BUGS[apply.__name__] = Bug(apply.__name__, what, like, apply, habitat)
         return apply
 
     return register
@@ -128,10 +153,35 @@ def infect(name: str) -> None:
 # --- Disks ----------------------------------------------------------------------------------------------------------
 
 
+@_bug("sleepers do not notice that pulses or their answers have ended", "TiKV #16429", "tests")
+def sleeps_through_silence(patches: Patches) -> None:
+    patches.set(Sleep, "_notice_silence", lambda self: None)
+
+
+@_bug("pulses go on naming a leader that has woken or stopped", "a node that lives need not lead", "tests")
+def pulse_outlives_leader(patches: Patches) -> None:
+    patches.set(SentRoll, "remove", lambda self, follower: None)
+
+
+@_bug("a follower that wakes begins its election timeout anew", "TiKV #18916", "tests")
+def silence_forgotten(patches: Patches) -> None:
+    heard = patches.set(Raft, "heard_leader", lambda self, at_ns, ticks_ago: heard(self, at_ns, ticks_ago=0))
+
+
+@_bug("sleepers do not notice a pause of their process", "the age of a stale read", "tests")
+def sleeps_through_pause(patches: Patches) -> None:
+    patches.set(Sleep, "_notice_pause", lambda self, now_ns: setattr(self, "_running_ns", now_ns))
+
+
 @_bug("the disk says that it has synced, and has not", "a controller that lies; pitfall 20")
 def no_fsync(patch: Patches) -> None:
     patch.set(SimulatedFile, "fdatasync", lambda self: None)
     patch.set(OsFile, "fdatasync", lambda self: None)
+
+
+@_bug("records are served without looking at their checksums", "LMDB by itself", "tests")
+def records_without_checksums(patch: Patches) -> None:
+    patch.set(layout, "unseal", lambda record_key, record: record[: -layout.HASH_BYTES])
 
 
 @_bug("checkpoints are published without being synced", "rename before fsync")
@@ -149,8 +199,8 @@ def checkpoint_not_synced(patch: Patches) -> None:
 def log_without_checksums(patch: Patches) -> None:
     original = wal_format.read_batch
 
-    def read_batch(content: bytes, offset: int, seed: int) -> BatchHeader | None:
-        checked = original(content, offset, seed)
+    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+        checked = original(content, offset, seed, base)
         if checked is not None or offset + wal_format.BATCH_HEADER_BYTES > len(content):
             return checked
         crc, magic, length, previous, sequence, synced = wal_format._BATCH_HEADER.unpack_from(content, offset)
@@ -178,13 +228,119 @@ def truncation_not_replayed(patch: Patches) -> None:
 def watermarks_ignored(patch: Patches) -> None:
     original = wal_format.read_batch
 
-    def read_batch(content: bytes, offset: int, seed: int) -> BatchHeader | None:
-        found = original(content, offset, seed)
+    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+        found = original(content, offset, seed, base)
         if found is None:
             return None
         return BatchHeader(found.offset, found.end, found.crc, found.previous_crc, found.sequence, Position(0))
 
     patch.set(wal_recovery, "read_batch", read_batch)
+
+
+# --- Repair of the log ------------------------------------------------------------------------------------------------
+
+
+@_bug("a damaged log is cut, and its replica goes on as if it were whole", "NuRaft #185", "minority")
+def damage_cut_silently(patch: Patches) -> None:
+    patch.set(Wal, "floor", lambda self, replica: None)
+
+
+@_bug("a restart ends limbo", "a floor that lives in memory", "minority")
+def floor_not_persisted(patch: Patches) -> None:
+    original = hard_state._encode_ledger
+    patch.set(hard_state, "_encode_ledger", lambda ledger: original(replace(ledger, floors={})))
+
+
+@_bug("a gap is taken to hide nothing that no later record names", "a floor that is too low", "minority")
+def gap_hides_nothing(patch: Patches) -> None:
+    patch.set(wal_salvage._Salvage, "_on_gap", lambda self: None)
+
+
+@_bug("sound entries behind a gap are thrown away", "truncation at the first bad record", "scattered")
+def remnants_dropped(patch: Patches) -> None:
+    patch.set(Wal, "remnants", lambda self, replica: [])
+
+
+@_bug("only a leader refills a damaged log", "limbo without protocol-aware recovery", "scattered")
+def no_mending(patch: Patches) -> None:
+    for module in (mending, limbo):
+        patch.set(module, "next_fetch", lambda committed, own, offers, floor: None)
+
+
+@_bug("a replica that lost the end of its log waits for a new term", "limbo for ever under a stable leader", "minority")
+def open_floor_stays(patch: Patches) -> None:
+    patch.set(Raft, "lower_floor", lambda self, end: None)
+
+
+@_bug("a damaged segment stays on the disk", "damage adds up until a majority has it", "minority")
+def segment_not_vacated(patch: Patches) -> None:
+    patch.set(Wal, "vacate", lambda self: None)
+
+
+@_bug("the second copy of the hard state is never read", "one file for term and vote", "minority")
+def one_hard_state_copy(patch: Patches) -> None:
+    def load(disk: Any, path: str, copy: int, *, cluster: Any, node: Any) -> Any:
+        return None if copy else original(disk, path, copy, cluster=cluster, node=node)
+
+    original = patch.set(hard_state, "_load", load)
+
+
+@_bug("a batch's checksum does not cover its segment", "a doubled or swapped file passes", "minority")
+def checksum_without_segment(patch: Patches) -> None:
+    patch.set(wal_format, "_SEED", struct.Struct("<Q?"))
+
+
+@_bug("damage below a checkpoint costs the entries after it", "limbo without need", "tests")
+def checkpoint_bridges_no_gap(patch: Patches) -> None:
+    patch.set(Wal, "rejoin", lambda self, replica: None)
+
+
+@_bug("a replica in limbo votes by what is left of its log", "Alagappan et al., FAST 2018", "model")
+def limbo_votes_freely(patch: Patches) -> None:
+    patch.set(Raft, "_on_request_vote", _with_floor(None, Raft._on_request_vote))
+
+
+@_bug("a replica in limbo campaigns", "its own vote is a vote, too", "model")
+def limbo_campaigns(patch: Patches) -> None:
+    patch.set(Raft, "promotable", _with_floor(None, Raft.promotable))
+
+
+@_bug("mending replaces entries of a sound log", "they may be acknowledged", "model")
+def sound_log_mended(patch: Patches) -> None:
+    patch.set(Raft, "mend", _with_floor((Term(mending.OPEN_END), mending.OPEN_END), Raft.mend))
+
+
+def _with_floor(floor: mending.LogEnd | None, method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def deceived(self: Raft, *arguments: Any) -> Any:
+        true, self.vote_floor = self.vote_floor, floor
+        result = method(self, *arguments)
+        self.vote_floor = true
+        return result
+
+    return deceived
+
+
+@_bug("the floor goes as soon as the log reaches it", "the log may be a dead branch", "model")
+def floor_forgotten_early(patch: Patches) -> None:
+    def leave(self: Raft) -> None:
+        if not self.in_limbo:
+            self.vote_floor = None
+
+    patch.set(Raft, "_maybe_leave_limbo", leave)
+
+
+@_bug("a deposed leader lowers a floor", "it does not know what its successors were promised", "model")
+def floor_lowered_by_anybody(patch: Patches) -> None:
+    def lower_floor(self: Raft, end: mending.LogEnd) -> None:
+        self.vote_floor = self.vote_floor and min(self.vote_floor, end)
+
+    patch.set(Raft, "lower_floor", lower_floor)
+
+
+@_bug("a heartbeat commits a truncated entry that came back", "the leader's `match` outlives the damage", "model")
+def heartbeat_trusted_in_limbo(patch: Patches) -> None:
+    patch.set(Raft, "_may_commit_by_heartbeat", lambda self, commit: True)
 
 
 # --- Promises -------------------------------------------------------------------------------------------------------
@@ -571,6 +727,37 @@ def sessions_left_out(patch: Patches) -> None:
     patch.set(Snapshots, "install", install)
 
 
+# --- Shortage ---------------------------------------------------------------------------------------------------------
+
+
+@_bug("a leader stays on a disk that is full or stuck", "hashicorp/raft #503; dqlite #589", "tests")
+def bad_disk_keeps_leading(patch: Patches) -> None:
+    patch.set(Leaderships, "_leave_bad_disk", lambda self: None)
+
+
+@_bug("a leader takes deletes that its followers have no room for", "release 0.2.0", "tests")
+def last_room_spent_on_deletes(patch: Patches) -> None:
+    patch.set(DiskRoom, "refusal_of_deletes", lambda self, replica: self.refusing if self.refusing_deletes else "")
+
+
+@_bug("a disk counts as fast while it answers within a tick", "release 0.2.0", "tests")
+def outpaced_disk_unnoticed(patch: Patches) -> None:
+    patch.set(Leaderships, "_compare_pace", lambda self: None)
+
+
+@_bug("entries pile up in memory before a stuck disk", "release 0.2.0", "tests")
+def backlog_unbounded(patch: Patches) -> None:
+    patch.set(node_log, "backlogged", lambda waiting, bytes_max: set())
+
+
+@_bug("a node takes writes until the kernel kills it", "release 0.2.0", "tests")
+def memory_unwatched(patch: Patches) -> None:
+    def check_memory(self: DiskRoom) -> None:
+        self.refusing, self._log.starved = self.disk_low, self._disk_starved
+
+    patch.set(DiskRoom, "check_memory", check_memory)
+
+
 # --- Membership ---------------------------------------------------------------------------------------------------------
 
 
@@ -637,9 +824,73 @@ def share_lent_twice(patch: Patches) -> None:
     patch.set(allotting, "next_shares", shares.ideal_shares)
 
 
+# --- Healing and balance ----------------------------------------------------------------------------------------------
+
+
+@_bug("a new replica takes a voter's place before it has any data", "thesis §4.2.1", "planner")
+def empty_learner_promoted(patch: Patches) -> None:
+    patch.set(membership, "catch_up", lambda raft, learner, lag_entries_max: "")
+
+
+@_bug("nodes of one host count as different hosts", "replicas of a shard never share a host", "planner")
+def hosts_ignored(patch: Patches) -> None:
+    patch.set(DirectoryNode, "site", property(lambda self: Site(self.zone, self.rack)))
+    patch.set(DirectoryNode, "host_key", property(lambda self: self.name))
+
+
+@_bug("the catalog's own voters are not healed", "nothing heals without the catalog", "planner")
+def catalog_not_healed(patch: Patches) -> None:
+    def heal(self: Any) -> planner.Steps:
+        return (step for step in original(self) if getattr(step, "shard", None) != 0)
+
+    original = patch.set(planner._Draft, "heal", heal)
+
+
+@_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
+def balance_without_margin(patch: Patches) -> None:
+    patch.set(scales, "MARGIN", 0.5)
+
+
+# --- The scrub: caught by tests/node/test_scrub.py ----------------------------------------------------------------------
+
+
+@_bug("live records are verified only when a client reads them", "release 0.2.0", "tests")
+def scrub_skips_records(patch: Patches) -> None:
+    patch.set(Scrub, "_live_records", lambda self, replica: iter(()))
+
+
+@_bug("files are verified in the page cache, and not on the disk", "fsyncgate, 2018", "tests")
+def scrub_reads_the_cache(patch: Patches) -> None:
+    patch.set(SimulatedFile, "drop_cache", lambda self, end=0: None)
+    patch.set(OsFile, "drop_cache", lambda self, end=0: None)
+
+
 # --- Identity ---------------------------------------------------------------------------------------------------------
 
 
 @_bug("a process on a copy of a node's directory is taken for the node", "etcd #13509")
 def copy_let_in(patch: Patches) -> None:
     patch.set(Lives, "lived", lambda self, met: True)
+
+
+@_bug(
+    "whoever answers at a dead node's address gets its replicas",
+    "addresses are hints; tests/node/test_succession.py",
+    "tests",
+)
+def any_stranger_succeeds(patch: Patches) -> None:
+    patch.set(succession, "takes_the_place", lambda directory, listed, found, realm: True)
+
+
+@_bug(
+    "a queued change begins whoever has died since",
+    "a check holds only when it is made; tests/node/test_op_steps.py",
+    "tests",
+)
+def queue_ignores_the_dead(patch: Patches) -> None:
+    patch.set(op_steps, "has_majority", lambda shard, live, without=None: True)
+
+
+@_bug("a voter leaves before its successor has the data", "thesis §4.2.1; tests/node/test_ops.py", "tests")
+def empty_learner_takes_over(patch: Patches) -> None:
+    patch.set(membership, "catch_up", lambda raft, learner, lag_entries_max: "")

@@ -13,6 +13,8 @@ import time
 from collections import Counter as Tally
 from dataclasses import dataclass, field
 
+from tests.raft.limbo_model import Violation, explore
+from tests.simulation.plan import draw_plan
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 
@@ -45,9 +47,17 @@ class Catch:
 def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str, float, int] | None:
     """Runs seeds of the broken build until one fails: (invariant, seconds, seeds). None: not within the budget."""
     started = time.process_time()
+    habitat = BUGS[name].habitat
     with broken(name):
+        if habitat == "model":
+            try:
+                explore(replicas=3, entries_by_term=(1, 1, 1))
+            except Violation as violation:
+                return f"model: {str(violation).partition(':')[0]}", time.process_time() - started, 0
+            return None
         for seeds in range(1, SEEDS_PER_TRIAL):
-            verdict = run(first_seed + seeds)
+            seed, budget = first_seed + seeds, None if habitat in ("tests", "planner") else habitat
+            verdict = run(seed, draw_plan(seed, budget=budget, planner=habitat == "planner"))
             took = time.process_time() - started
             if verdict.problems:
                 return verdict.problems[0].kind, took, seeds
@@ -69,7 +79,7 @@ def main() -> int:
     print(f"seeds from {arguments.first}, at most {arguments.budget:.0f} s of CPU time per trial\n")
     print("| bug | what is broken | caught | median s | median seeds | by |\n|---|---|---|---|---|---|", flush=True)
     missed = 0
-    for place, name in enumerate(arguments.bugs or BUGS):
+    for place, name in enumerate(arguments.bugs or [name for name in BUGS if BUGS[name].habitat != "tests"]):
         catch = Catch(name)
         for trial in range(arguments.trials):
             first_seed = arguments.first + (place * arguments.trials + trial) * SEEDS_PER_TRIAL

@@ -47,7 +47,7 @@ def _check(
     linear: Sequence[passes.Pass],
     budget: Budget,
 ) -> Verdict:
-    began = time.monotonic()
+    began = time.thread_time()
     facts: dict[str, Json] = {"operations": len(history), "keys": 0, "states": 0}
 
     def verdict_of(found: passes.Found, ops: Sequence[Op]) -> Verdict:
@@ -55,7 +55,7 @@ def _check(
         return violation(checker, f"{reason} (key {ops[0].key})", _smallest(ops, proof, make_model), **spent())
 
     def spent() -> dict[str, Json]:
-        return {**facts, "seconds": round(time.monotonic() - began, 3)}
+        return {**facts, "seconds": round(time.thread_time() - began, 3)}
 
     try:
         keys = {}
@@ -81,7 +81,7 @@ def _check(
         )
         undecided = []
         for key in left:
-            if time.monotonic() - began > budget.total_seconds_max:
+            if time.thread_time() - began > budget.total_seconds_max:
                 undecided.append(key)
                 continue
             outcome = search(keys[key].calls, part)

@@ -140,7 +140,7 @@ def search(calls: Sequence[Call], budget: Budget | None = None) -> Outcome:
         seen.add(key)
         if len(seen) > budget.states_max:
             return Outcome("unknown", len(seen))
-        if len(seen) % STATES_BETWEEN_LOOKS_AT_THE_CLOCK == 0 and time.monotonic() > deadline:
+        if len(seen) % STATES_BETWEEN_LOOKS_AT_THE_CLOCK == 0 and time.thread_time() > deadline:
             return Outcome("unknown", len(seen))
         stack.append((chosen, options, state, low, mask, loose))
         timeline.take(chosen)

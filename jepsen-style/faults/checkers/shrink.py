@@ -30,7 +30,7 @@ def shrink(
 
     All come by start. Empty where the part is no violation, or is not refuted within `TRIAL`.
     """
-    deadline = time.monotonic() + seconds_max
+    deadline = time.thread_time() + seconds_max
 
     def close(kept: list[Op]) -> list[Op]:
         return _closed(kept, within, make_model)
@@ -60,13 +60,13 @@ def _least(
     while True:
         before = len(ops)
         position = 0
-        while position < len(ops) and time.monotonic() < deadline:
+        while position < len(ops) and time.thread_time() < deadline:
             candidate = close(ops[:position] + ops[position + size :])
             if len(candidate) < len(ops) and bad(candidate):
                 ops = candidate
             else:
                 position += size
-        if size == 1 and (len(ops) == before or time.monotonic() >= deadline):
+        if size == 1 and (len(ops) == before or time.thread_time() >= deadline):
             return ops
         size = max(1, size // 2)
 
@@ -99,7 +99,7 @@ def _fewer_elements(ops: list[Op], make_model: Callable[[], Model], deadline: fl
     size = max(1, len(names) // 2)
     while True:
         position = 0
-        while position < len(names) and time.monotonic() < deadline:
+        while position < len(names) and time.thread_time() < deadline:
             rest = names[:position] + names[position + size :]
             candidate = _only(ops, set(rest))
             if violates(candidate, make_model):

@@ -12,7 +12,7 @@ Kind: TypeAlias = Literal["ok", "violation", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """What a search may spend. A search that runs out says unknown."""
+    """What a search may spend, in memory and CPU time. A search that runs out says unknown."""
 
     states_max: int = 1_000_000
     """Configurations that a search of one key remembers; each takes about 200 bytes."""
@@ -22,8 +22,8 @@ class Budget:
     """For all keys of one history."""
 
     def deadline(self) -> float:
-        """The moment at which a search of one key that begins now gives up, on `time.monotonic`."""
-        return time.monotonic() + self.seconds_max
+        """The moment at which a search of one key that begins now gives up, on `time.thread_time`."""
+        return time.thread_time() + self.seconds_max
 
 
 @dataclass(frozen=True, slots=True)

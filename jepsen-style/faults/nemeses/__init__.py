@@ -1,6 +1,18 @@
 """The faults, by name: `NEMESES`. Each module registers its own."""
 
-from faults.nemeses import damage, disks, links, membership, nodes, packets, partitions, points, timing
+from faults.nemeses import (
+    damage,
+    disks,
+    links,
+    membership,
+    nodes,
+    operations,
+    packets,
+    partitions,
+    points,
+    shortage,
+    timing,
+)
 from faults.nemeses.nemesis import NEMESES, Nemesis
 
 __all__ = [
@@ -11,8 +23,10 @@ __all__ = [
     "links",
     "membership",
     "nodes",
+    "operations",
     "packets",
     "partitions",
     "points",
+    "shortage",
     "timing",
 ]

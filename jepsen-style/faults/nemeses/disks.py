@@ -19,12 +19,14 @@ def _disk(node: Node) -> Loop:
 
 
 async def _power_cut(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:
+    logged = {node: node.log.stat().st_size for node in victims}
     # The disks first: between a kill and a cut the kernel would go on writing back.
     for node in victims:
         _disk(node).shut_down()
     for node in victims:
         node.kill()
         scene.counts["power cuts"] += 1
+    scene.cut_off += [event for node in victims for event in node.events("log_damaged", since=logged[node])]
     try:
         yield ", ".join(node.name for node in victims)
     finally:

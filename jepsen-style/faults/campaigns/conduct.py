@@ -1,0 +1,163 @@
+"""Conducts a campaign: three nodes under load, and round after round.
+
+    fault ─► healthy again by itself ─► the victim leads and answers for every key ─► replicas equal? ─► results saved
+
+A round that fails leaves its cluster's files and logs as they are, and the campaign goes on with a new cluster.
+"""
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from faults.campaigns.ledger import Ledger, Writer
+from faults.campaigns.results import WRITES, Results, Round
+from faults.cluster import REPLICAS, Cluster
+from faults.incident import SCRUBBING
+from faults.processes import wait_until
+from faults.runner import HARNESS_ERRORS, compare_replicas
+from faults.scene import Scene
+from raftcache import AsyncClient, RaftCacheError
+from raftcache.version import VERSION
+
+SHARDS = 2
+WRITERS = 4
+FAILED_ROUNDS_MAX = 5
+PROBLEMS_KEPT = 5
+BUGS = ("request_failed", "replies_lost", "unknown_event")
+ALARMS = ("log_damaged", "directory_set_aside")
+SETTINGS = {
+    # Small, so that a light load fills segments, takes checkpoints and reaches LMDB within seconds.
+    "storage.segment_bytes": "1MiB",
+    "storage.log_bytes_max": "8MiB",
+    "storage.log_bytes_per_checkpoint": "256KiB",
+    "storage.trailing_log_bytes": "64KiB",
+    "storage.memtable_bytes": "64KiB",
+    "storage.disk_free_bytes_min": "16MiB",
+    # What so small a segment asks for.
+    "limits.frame_bytes_max": "1MiB",
+    "limits.value_bytes_max": "64KiB",
+    **{f"limits.{what}_bytes_max": "256KiB" for what in ("batch", "scan", "transaction")},
+    **{f"raft.{what}_bytes_max": "256KiB" for what in ("append", "entry")},
+}
+
+
+@dataclass(slots=True)
+class Stage:
+    """A cluster under load."""
+
+    scene: Scene
+    writers: list[Writer]
+
+    def hurry(self, hurried: bool) -> None:
+        """Whether the writers go without pauses."""
+        for writer in self.writers:
+            writer.hurried = hurried
+
+    async def audit(self) -> None:
+        """Reads every key."""
+        for writer in self.writers:
+            await writer.audit()
+
+    async def after_writes(self, count: int) -> None:
+        """Waits until so many more are acknowledged."""
+        goal = self.scene.counts[WRITES] + count
+        await wait_until(lambda: self.scene.counts[WRITES] >= goal, f"{count} writes")
+
+
+Play = Callable[[Stage, Round], Awaitable[None]]
+"""Causes a fault, waits until it is over, and writes down what came of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Campaign:
+    """A kind of campaign."""
+
+    name: str
+    schedule: Callable[[int, random.Random, Results], Iterator[Play]]
+    """The rounds for a count; it may look at the results so far."""
+    volume: str = ""
+    request_seconds: float = 5.0
+    """The client's default."""
+
+
+async def conduct(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
+    """All rounds, or until `FAILED_ROUNDS_MAX` have failed; with a deliberate bug, until one has."""
+    command = f"make {campaign.name} N={count} SEED={seed}" + (f" BUG={bug}" if bug else "")
+    results = Results(f"`{command}`, release {VERSION}, {time.strftime('%Y-%m-%d')}")
+    plays = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
+    for number in range(1, 2 if bug else FAILED_ROUNDS_MAX + 1):
+        async with _stage(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug) as stage:
+            for play in plays:
+                round_ = await _played(play, stage)
+                results.rounds.append(round_)
+                results.save(folder / "results.jsonl")
+                print(f"{len(results.rounds):4}  {round_}", flush=True)
+                if round_.problems:
+                    break
+            else:
+                break
+    return results
+
+
+@contextlib.asynccontextmanager
+async def _stage(campaign: Campaign, folder: Path, seed: str, bug: str) -> AsyncIterator[Stage]:
+    async with asyncio.TaskGroup() as tasks, contextlib.AsyncExitStack() as stack:
+        cluster = Cluster(
+            folder,
+            random.Random(f"{seed}/network"),
+            tasks,
+            nodes=REPLICAS,
+            shards=SHARDS,
+            settings=SETTINGS | SCRUBBING,
+            volume=campaign.volume,
+            bug=bug,
+        )
+        stack.push_async_callback(cluster.close)
+        await cluster.start()
+        scene = Scene(cluster, random.Random(f"{seed}/nemesis"))
+        client = AsyncClient([node.address for node in cluster.nodes], timeout=campaign.request_seconds)
+        await stack.enter_async_context(client)
+        ledger = Ledger(scene.counts, scene.problems)
+        writers = [Writer(client, ledger, each, random.Random(f"{seed}/{each}")) for each in range(WRITERS)]
+        for writer in writers:
+            await writer.fill()
+            stack.callback(tasks.create_task(writer.work(), name="writer").cancel)
+        yield Stage(scene, writers)
+
+
+async def _played(play: Play, stage: Stage) -> Round:
+    scene, round_ = stage.scene, Round()
+    logged = {node: node.log.stat().st_size for node in scene.nodes}
+    with _noting(scene.problems):
+        await stage.after_writes(WRITERS)
+        await play(stage, round_)
+    # Also after a failure: that is when losses are to be counted.
+    with _noting(scene.problems):
+        await stage.audit()
+        async with contextlib.AsyncExitStack() as quiet:
+            for writer in stage.writers:
+                await quiet.enter_async_context(writer.turn)
+            if not (verdict := await compare_replicas(scene.cluster)).ok:
+                scene.problems.append(verdict.reason)
+    for node, since in logged.items():
+        # A node that nobody has damaged must not say that it is.
+        forbidden = BUGS if node.name in scene.damaged else (*BUGS, *ALARMS)
+        said = node.events(*forbidden, since=since)
+        scene.problems += [f"{node.name} says {event}" for event in said if event not in scene.cut_off]
+    round_.counts = dict(scene.counts)
+    round_.problems = [each.replace(f"{scene.cluster.root}/", "") for each in scene.problems[:PROBLEMS_KEPT]]
+    scene.counts.clear()
+    scene.damaged.clear()
+    return round_
+
+
+@contextlib.contextmanager
+def _noting(problems: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except* (*HARNESS_ERRORS, RaftCacheError) as errors:
+        problems += [f"{type(error).__name__}: {error}" for error in errors.exceptions]

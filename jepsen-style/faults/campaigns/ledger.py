@@ -1,0 +1,128 @@
+"""The load of a campaign: writers that know what each of their keys must hold, and judge every answer at once.
+
+Each key has one writer, which does one thing at a time, so no search is needed. Every write asks for the previous value:
+a lost write is noticed even if the key is written again before anybody reads it.
+"""
+
+import asyncio
+import random
+from collections import Counter
+
+from faults.campaigns.results import FAILED, LOST, READS, WRITES, WRONG_ABSENCE, WRONG_VALUE
+from raftcache import AsyncClient, Entry, RaftCacheError, ops
+
+KEYS = 150
+HOT_KEYS = 50
+"""The others are written once: only LMDB has them, and no write covers their damage up."""
+VALUE_BYTES = (*[20] * 8, *[200] * 8, *[900] * 3, 5000)
+"""The largest takes pages of its own in LMDB."""
+THINK_SECONDS_MAX = 0.2
+PATIENT_SECONDS = 60.0
+
+
+class Ledger:
+    """What keys may hold. None is absence."""
+
+    def __init__(self, counts: Counter[str], findings: list[str]) -> None:
+        self.counts = counts
+        self._findings = findings
+        self._acknowledged: dict[bytes, bytes | None] = {}
+        self._superseded: set[tuple[bytes, int]] = set()
+        self._in_doubt: set[tuple[bytes, bytes | None]] = set()
+
+    def acknowledged(self, key: bytes, value: bytes | None) -> None:
+        self.counts[WRITES] += 1
+        self._set(key, value)
+
+    def unanswered(self, key: bytes, value: bytes | None) -> None:
+        """The write may take effect once, at any time."""
+        self._in_doubt.add((key, value))
+
+    def found(self, key: bytes, value: bytes | None) -> None:
+        """Judges a linearizable read."""
+        self.counts[READS] += 1
+        expected = self._acknowledged.get(key)
+        if value == expected:
+            return
+        if (key, value) in self._in_doubt:
+            self._in_doubt.remove((key, value))
+        else:
+            kind = WRONG_ABSENCE if value is None else LOST if (key, hash(value)) in self._superseded else WRONG_VALUE
+            self.counts[kind] += 1
+            self._in_doubt.add((key, expected))  # Its return after a repair is no second finding.
+            self._findings.append(f"{kind}: {key!r} holds {value!r:.40}, not {expected!r:.40}")
+        self._set(key, value)
+
+    def _set(self, key: bytes, value: bytes | None) -> None:
+        self._superseded.add((key, hash(self._acknowledged.get(key))))
+        self._acknowledged[key] = value
+
+
+class Writer:
+    """Puts, deletes and gets of its own keys, through the Python client."""
+
+    def __init__(self, client: AsyncClient, ledger: Ledger, number: int, dice: random.Random) -> None:
+        self.turn = asyncio.Lock()
+        """Held during each request."""
+        self.hurried = False
+        self._client = client
+        self._ledger = ledger
+        self._dice = dice
+        self._prefix = b"%d/" % number
+        self._keys = [self._prefix + b"%03d" % each for each in range(KEYS)]
+        self._values = 0
+
+    async def fill(self) -> None:
+        """Writes every key. Raises: `RaftCacheError`."""
+        values = {key: self._value() for key in self._keys}
+        results = await self._client.batch([ops.put(*each) for each in values.items()], timeout=PATIENT_SECONDS)
+        for key, result in zip(values, results, strict=True):
+            if isinstance(result, RaftCacheError):
+                raise result
+            self._ledger.acknowledged(key, values[key])
+
+    async def work(self) -> None:
+        """Until it is cancelled."""
+        while True:
+            async with self.turn:
+                try:
+                    await self._write(self._dice.choice(self._keys[:HOT_KEYS]))
+                    keys = self._dice.sample(self._keys, 3)
+                    self._judge(keys, await self._client.get_many(keys))
+                except RaftCacheError:
+                    self._ledger.counts[FAILED] += 1
+            await asyncio.sleep(0 if self.hurried else self._dice.random() * THINK_SECONDS_MAX)
+
+    async def audit(self) -> None:
+        """Reads every key, one by one or by a scan. Raises: `RaftCacheError`."""
+        async with self.turn:
+            if self._dice.random() < 0.5:
+                self._judge(self._keys, await self._client.get_many(self._keys, timeout=PATIENT_SECONDS))
+            else:
+                found = {
+                    each.key: each async for each in self._client.scan(prefix=self._prefix, timeout=PATIENT_SECONDS)
+                }
+                keys = sorted({*self._keys, *found})
+                self._judge(keys, [found.get(key) for key in keys])
+
+    async def _write(self, key: bytes) -> None:
+        value = None if self._dice.random() < 0.1 else self._value()
+        try:
+            if value is None:
+                previous = (await self._client.delete(key, return_previous=True)).previous
+            else:
+                previous = (await self._client.put(key, value, return_previous=True)).previous
+        except RaftCacheError as error:
+            if not error.definite:
+                self._ledger.unanswered(key, value)
+            raise
+        self._judge([key], [previous])
+        self._ledger.acknowledged(key, value)
+
+    def _value(self) -> bytes:
+        self._values += 1
+        return b"%d:" % self._values + self._dice.randbytes(self._dice.choice(VALUE_BYTES))
+
+    def _judge(self, keys: list[bytes], entries: list[Entry | None]) -> None:
+        for key, entry in zip(keys, entries, strict=True):
+            self._ledger.found(key, None if entry is None else entry.value)

@@ -1,0 +1,119 @@
+"""What came of a campaign: a file with one JSON line for each round, and the table that is made of it."""
+
+import json
+import statistics
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+TOP = Path(__file__).resolve().parents[3]
+PUBLISHED = TOP / "jepsen-style/results"
+PAGE = TOP / "docs/operating/faults.md"
+BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
+
+READS, WRITES, FAILED = "reads", "writes", "failed requests"
+WRONG_VALUE, WRONG_ABSENCE, LOST = "wrong values", "wrong absences", "lost writes"
+COLUMNS = ("tried", "detected", "repaired", "harmless", "left", "wrong reads", "lost writes", "seconds")
+
+
+@dataclass(slots=True)
+class Trial:
+    """One damaged place, or one fault of a whole node."""
+
+    fault: str
+    part: str
+    """Of the directory; empty for a whole node."""
+    file: str
+    detected: bool
+    gone: bool
+
+
+@dataclass(slots=True)
+class Round:
+    """From a healthy cluster to a healthy cluster."""
+
+    situation: str = ""
+    trials: list[Trial] = field(default_factory=list)
+    seconds: float | None = None
+    """From the fault until it was over; None if it never was."""
+    counts: dict[str, int] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        what = self.situation or ", ".join(each.fault for each in self.trials)
+        end = "never over" if self.seconds is None else f"over in {self.seconds:.1f} s"
+        line = f"{what}: {len(self.trials)} tried, {sum(each.detected for each in self.trials)} detected, {end}"
+        return "\n      FAILED: ".join([line, *self.problems])
+
+
+@dataclass(slots=True)
+class Results:
+    """See the module."""
+
+    origin: str
+    """The command, the release and the day."""
+    rounds: list[Round] = field(default_factory=list)
+
+    @staticmethod
+    def load(path: Path) -> "Results":
+        origin, *rounds = map(json.loads, path.read_text().splitlines())
+        return Results(origin, [Round(**each | {"trials": [Trial(**it) for it in each["trials"]]}) for each in rounds])
+
+    def save(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("".join(json.dumps(line) + "\n" for line in (self.origin, *map(asdict, self.rounds))))
+
+    @property
+    def problems(self) -> list[str]:
+        return [problem for each in self.rounds for problem in each.problems]
+
+    def table(self) -> str:
+        """In Markdown: the same trials by fault, by file and by situation."""
+        counts = _sum(self.rounds)
+        summary = (
+            f"{self.origin}: {len(self.rounds)} rounds, of which {sum(bool(each.problems) for each in self.rounds)} failed. "
+            f"{counts[WRITES]:,} acknowledged writes, {counts[READS]:,} checked reads; "
+            f"{counts[FAILED]:,} requests failed in spite of the client's retries.\n"
+        )
+        tables = (
+            self._by("fault", lambda _, trial: trial.fault),
+            self._by("file", lambda _, trial: trial.part),
+            self._by("situation", lambda round_, _: round_.situation),
+        )
+        return "\n".join([summary, *filter(None, tables)])
+
+    def _by(self, title: str, name_of: Callable[[Round, Trial], str]) -> str:
+        rows = []
+        for name in sorted({name_of(each, trial) for each in self.rounds for trial in each.trials} - {""}):
+            rounds = [each for each in self.rounds if any(name_of(each, trial) == name for trial in each.trials)]
+            trials = [trial for each in rounds for trial in each.trials if name_of(each, trial) == name]
+            rows.append([name, *_cells(trials, rounds)])
+        head = [[title, *COLUMNS], ["---", *["--:"] * len(COLUMNS)]]
+        return "".join(f"| {' | '.join(row)} |\n" for row in head + rows) if rows else ""
+
+
+def _sum(rounds: list[Round]) -> Counter[str]:
+    return sum((Counter(each.counts) for each in rounds), Counter())
+
+
+def _cells(trials: list[Trial], rounds: list[Round]) -> list[str]:
+    counts = _sum(rounds)
+    numbers = (
+        len(trials),
+        sum(each.detected for each in trials),
+        sum(each.gone and each.detected for each in trials),
+        sum(each.gone and not each.detected for each in trials),
+        sum(not each.gone for each in trials),
+        counts[WRONG_VALUE] + counts[WRONG_ABSENCE],
+        counts[LOST],
+    )
+    seconds = [float("inf") if each.seconds is None else each.seconds for each in rounds]
+    return [*(f"{each:,}" for each in numbers), f"{statistics.median(seconds):.1f} / {max(seconds):.1f}"]
+
+
+def pages() -> dict[Path, str]:
+    """The page of faults with its figures renewed."""
+    before, _, rest = PAGE.read_text().partition(BEGIN)
+    tables = "\n".join(Results.load(path).table() for path in sorted(PUBLISHED.glob("*.jsonl")))
+    return {PAGE: f"{before}{BEGIN}{tables}{END}{rest.partition(END)[2]}"}

@@ -1,0 +1,152 @@
+"""The cluster heals, balances and is upgraded, and mishaps strike at random moments of that.
+
+The harness is the operator of the documents: it types their commands, and starts and stops processes. It moves no replica.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Coroutine
+from functools import partial
+
+from faults.cluster import LAG_UNDER_LOAD
+from faults.disks import Loop
+from faults.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
+from faults.nemeses.nemesis import nemesis
+from faults.processes import Node, came_true
+from faults.scene import Scene
+from raftcache.admin.v1 import admin_pb2
+from raftcache.feature_level import NEWEST
+from raftcache.version import VERSION
+from tests.support.releases import ORDER
+
+RELEASED = "0.2.0"
+MOVE_POINTS = (*MEMBERSHIP_POINTS, *SNAPSHOT_POINTS)
+FAILPOINT_SECONDS = 8.0
+"""For the planner to begin a move; then the node crashes anyway."""
+
+operating = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False)
+with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
+
+
+@with_power_cuts("heal-power-cut")
+@operating("heal")
+async def heal(scene: Scene) -> AsyncIterator[str]:
+    """A node joins, one dies, the planner rebuilds its replicas, one is decommissioned; amid crashes and partitions."""
+    cluster = scene.cluster
+    await cluster.hurry_planner()
+    ids = await cluster.ids()
+    holders = {each.name for each in (await cluster.info()).nodes if each.replicas}
+    victim = scene.dice.choice([node for node in scene.nodes if node.name in holders])
+    others = [node for node in scene.nodes if node is not victim]
+    added = await cluster.add_node()
+    await added.start()
+    ids[added.name] = await cluster.join(added)
+    await _mishap(scene, scene.nodes)
+
+    _crash(scene, victim)
+    emptied = cluster.until(partial(_holds_nothing, ids[victim.name]), f"the replicas of {victim.name} to be rebuilt")
+    await _amid_mishaps(scene, emptied, [*others, added])
+    scene.counts["healed nodes"] += 1
+    yield f"{added.name} joined, {victim.name} died"
+
+    leaving = victim
+    if scene.dice.random() < 0.6:
+        # On its old directory, with replicas that their groups have long done without.
+        await victim.start()
+        leaving = scene.dice.choice(scene.nodes)
+    running = [node for node in scene.nodes if node.running]
+    await _amid_mishaps(scene, cluster.decommission(ids[leaving.name]), running)
+    await cluster.forget(leaving)
+    scene.counts["decommissions"] += 1
+    await cluster.until(_is_whole, "every shard to have three voters")
+
+
+def _holds_nothing(node: int, info: admin_pb2.GetClusterResponse) -> bool:
+    return all(replica.node != node for shard in info.shards for replica in shard.replicas)
+
+
+def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
+    return info.healthy and info.failure_tolerance >= 1
+
+
+@with_power_cuts("upgrade-power-cut", release=RELEASED)
+@operating("upgrade", release=RELEASED)
+async def upgrade(scene: Scene) -> AsyncIterator[str]:
+    """From the last release to this one, at times back and forth, then rolling restarts; amid crashes and partitions."""
+    cluster = scene.cluster
+    if cluster.release:
+        if scene.dice.random() < 0.5:
+            await _roll(scene, "upgrade", "--keep-level")
+            await _roll(scene, "upgrade", "--to", RELEASED, release=RELEASED)
+        await _roll(scene, "upgrade")
+        await cluster.until(lambda info: info.feature_level == NEWEST, "the new feature level")
+        cluster.release = ""
+        await cluster.hurry_planner()
+    await _roll(scene, "restart")
+    yield f"all nodes run {VERSION}"
+
+
+async def _roll(scene: Scene, *words: str, release: str = "") -> None:
+    """Does what the command says, until it ends."""
+    await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
+    restarted = set()
+    async with contextlib.aclosing(scene.cluster.command(*words)) as lines:
+        async for line in lines:
+            if not (order := ORDER.search(line)) or order[1] in restarted:
+                continue
+            node = scene.cluster.node(order[1])
+            restarted.add(node.name)
+            if scene.dice.random() < 0.6:
+                await node.stop()
+            _crash(scene, node)
+            node.release = release
+            await node.start()
+            if scene.dice.random() < 0.4:
+                await _mishap(scene, scene.nodes, ORDINARY_POINTS)
+    scene.counts["rolls"] += 1
+
+
+async def _amid_mishaps(scene: Scene, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
+    """Up to three, so that the work can end."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            working = tasks.create_task(work, name="operation")
+            for _ in range(3):
+                if not working.done():
+                    await _mishap(scene, nodes)
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+
+
+async def _mishap(scene: Scene, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
+    """One of the nodes is cut off, crashes, or dies at one of the `points`. Half of the time it is the catalog's leader."""
+    leader = await scene.cluster.leader(0)
+    victim = leader if leader in nodes and scene.dice.random() < 0.5 else scene.dice.choice(nodes)
+    assert victim is not None
+    how = scene.dice.choice(("partition", "crash", "failpoint"))
+    seconds = scene.between(0.0, 5.0)
+    if how == "failpoint":
+        seconds = FAILPOINT_SECONDS
+        # Several, because sender, receiver and other members pass different ones.
+        for point in scene.dice.sample(points, 4):
+            await victim.try_order("arm", point=point, passes=0)
+    scene.counts["failpoints"] += await came_true(lambda: not victim.running, seconds)
+    if how == "partition":
+        scene.network.separate([victim.name], [name for name in scene.names if name != victim.name])
+        scene.counts["partitions"] += 1
+    else:
+        _crash(scene, victim)
+    await asyncio.sleep(scene.between(0.2, 3.0))
+    await scene.network.heal()
+    await victim.start()
+
+
+def _crash(scene: Scene, node: Node) -> None:
+    """kill -9; a power cut if the node has a disk of its own."""
+    if isinstance(node.volume, Loop):
+        node.volume.shut_down()
+        node.kill()
+        node.volume.remount()
+        scene.counts["power cuts"] += 1
+    else:
+        scene.counts["kills"] += node.kill()

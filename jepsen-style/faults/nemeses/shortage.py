@@ -1,0 +1,82 @@
+"""Nodes that are short of disk space, disk speed or memory. These faults also check the reaction, so they run alone."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from faults.disks import Loop
+from faults.nemeses.nemesis import nemesis
+from faults.processes import Node, came_true
+from faults.scene import Scene
+
+REACTION_SECONDS = 20.0
+"""It takes about one; a busy machine must not fail the run."""
+LOOK_SECONDS = 0.2
+MEMORY_MIB = 512
+
+
+async def _leader(scene: Scene) -> Node:
+    return await scene.cluster.leader() or scene.dice.choice(scene.nodes)
+
+
+async def _gives_way(scene: Scene, victim: Node, why: str) -> None:
+    for _ in range(round(REACTION_SECONDS / LOOK_SECONDS)):
+        if await scene.cluster.leader() not in (victim, None):
+            scene.counts["hand-overs"] += 1
+            return
+        await asyncio.sleep(LOOK_SECONDS)
+    scene.problems.append(f"{victim.name} kept its leadership with {why}")
+
+
+async def _recovers(scene: Scene, victim: Node, what: str) -> None:
+    def recovered() -> bool:
+        return [each["event"] for each in victim.events(f"{what}_low", f"{what}_recovered")[-1:]] != [f"{what}_low"]
+
+    if not await came_true(recovered, REACTION_SECONDS) or not victim.running:
+        scene.problems.append(f"{victim.name} did not recover from its full {what}: {victim.tail(3)}")
+
+
+@nemesis("disk-full-in-turn", needs=("power-cut",), volume="loop", nodes_min=3, chaos=False, hold=(2.0, 4.0))
+async def disk_full_in_turn(scene: Scene) -> AsyncIterator[str]:
+    """The leader's disk fills up, then its successor's; they get room in the same order."""
+    full: list[tuple[Node, Loop]] = []
+    try:
+        for _ in range(2):
+            victim = await _leader(scene)
+            assert isinstance(victim.volume, Loop), f"{victim.name} has no disk of its own"
+            full.append((victim, victim.volume))
+            victim.volume.fill()
+            scene.counts["full disks"] += 1
+            if len(full) == 1:
+                await _gives_way(scene, victim, "a full disk")
+        yield ", then ".join(node.name for node, _ in full)
+    finally:
+        for node, disk in full:
+            disk.free()
+            await _recovers(scene, node, "disk")
+
+
+@nemesis("slow-disk-leader", nodes_min=3, chaos=False)
+async def slow_disk_leader(scene: Scene) -> AsyncIterator[str]:
+    """The leader's disk crawls, or hangs for seconds: it must hand over."""
+    victim, delay_ms = await _leader(scene), scene.dice.choice([80, 300, 3000])
+    await victim.try_order("disk", delay_ms=delay_ms)
+    scene.counts["slow disks"] += 1
+    try:
+        await _gives_way(scene, victim, f"syncs of {delay_ms} ms")
+        yield f"{victim.name}: {delay_ms} ms"
+    finally:
+        await victim.try_order("disk", delay_ms=0)
+
+
+@nemesis("memory-full", nodes_min=3, chaos=False, settings={"limits.memory_bytes_max": f"{MEMORY_MIB}MiB"})
+async def memory_full(scene: Scene) -> AsyncIterator[str]:
+    """The leader's process allocates most of its memory, or all of it: it must hand over, and recover afterwards."""
+    victim, mib = await _leader(scene), scene.dice.choice([MEMORY_MIB * 3 // 4, MEMORY_MIB])
+    await victim.try_order("ballast", mib=mib)
+    scene.counts["full memories"] += 1
+    try:
+        await _gives_way(scene, victim, "full memory")
+        yield f"{victim.name}: {mib} MiB"
+    finally:
+        await victim.try_order("ballast", mib=0)
+        await _recovers(scene, victim, "memory")

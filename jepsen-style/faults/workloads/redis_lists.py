@@ -1,0 +1,94 @@
+"""Lists in Redis strings, through redis-py. The client never retries; the front does, and must count each append once.
+
+An append takes one of the front's ways: a native operation, a pipeline that is merged, MULTI, WATCH, or a script.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from redis.asyncio import Redis
+
+from faults.checkers import Verdict
+from faults.checkers.objects import check_list
+from faults.clients import Client, Outcome, Wanted
+from faults.history import Json, Op
+from faults.workloads.workload import Workload, pause_unless
+
+SCRIPT = "local list = (redis.call('GET', KEYS[1]) or '') .. ARGV[1] redis.call('SET', KEYS[1], list) return list"
+
+
+class RedisLists(Workload):
+    """See the module."""
+
+    keys_at_once = 3
+    ops_per_key = 150
+
+    async def step(self, client: Client) -> None:
+        key, element = self.key(), self.fresh()
+        if client.dice.random() < 0.3:
+            await pause_unless(await self.read(client, key))
+            return
+        way = client.dice.choice([*WAYS])
+        wanted = Wanted("append", key, element, {"way": way})
+        await pause_unless(await client.attempt_redis(wanted, partial(WAYS[way], key, b"%d " % element)))
+
+    async def read(self, client: Client, key: str) -> Outcome:
+        return await client.attempt_redis(Wanted("list", key), partial(_read, key))
+
+    def check(self, history: Sequence[Op]) -> list[Verdict]:
+        return [check_list(history)]
+
+
+async def _read(key: str, redis: Redis) -> Json:
+    return _list_of(await redis.get(key))
+
+
+async def _alone(key: str, element: bytes, redis: Redis) -> Json:
+    await redis.append(key, element)
+    return None
+
+
+async def _piped(key: str, element: bytes, redis: Redis) -> Json:
+    """The GET must see the APPEND before it. Only the APPEND's error decides the outcome."""
+    pipeline = redis.pipeline(transaction=False)
+    for command in (("EXISTS", key), ("APPEND", key, element), ("GET", key)):
+        pipeline.execute_command(*command)
+    _, length, value = await pipeline.execute(raise_on_error=False)
+    if isinstance(length, Exception):
+        raise length
+    return None if isinstance(value, Exception) else _list_of((value or b"")[:length])
+
+
+async def _multi(key: str, element: bytes, redis: Redis) -> Json:
+    pipeline = redis.pipeline()
+    for command in (("APPEND", key, element), ("GET", key)):
+        pipeline.execute_command(*command)
+    return _list_of((await pipeline.execute())[1])
+
+
+async def _watched(key: str, element: bytes, redis: Redis) -> Json:
+    async with redis.pipeline() as opened:
+        pipeline: Any = opened  # Its commands are awaited before MULTI, and not after it.
+        await pipeline.watch(key)
+        value = (await pipeline.get(key) or b"") + element
+        pipeline.multi()
+        await pipeline.set(key, value).execute()
+    return _list_of(value)
+
+
+async def _scripted(key: str, element: bytes, redis: Redis) -> Json:
+    return _list_of(await redis.eval(SCRIPT, 1, key, element))
+
+
+def _list_of(value: bytes | str | None) -> Json:
+    return [int(word) for word in (value or b"").split()]
+
+
+WAYS: dict[str, Callable[[str, bytes, Redis], Awaitable[Json]]] = {
+    "alone": _alone,
+    "pipeline": _piped,
+    "multi": _multi,
+    "watch": _watched,
+    "script": _scripted,
+}

@@ -1,0 +1,138 @@
+"""Whether campaigns hit what they say, count what they see, and fail when they should."""
+
+import asyncio
+import random
+import subprocess
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from faults import doctor
+from faults.campaigns import rounds
+from faults.campaigns.conduct import Campaign, Play, Stage, conduct
+from faults.campaigns.ledger import Ledger
+from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, Round, Trial
+from faults.damage import FLIP, HARD_STATE, LIVE, PARTS, WAYS, contents, damage, lmdb_spans
+
+SPARE = "log/03.wal"
+
+
+def directory(data: Path, seed: int) -> dict[Path, bytes]:
+    """Files with the names and the shapes of a node's."""
+    dice = random.Random(seed)
+    sizes = {"log/01.wal": 9000, "log/02.wal": 20000, SPARE: 64, "log/hard_state.a": 99, "log/hard_state.b": 99}
+    for name, size in (sizes | {"identity.json": 99, "replicas/1/checkpoints/7-1/header.json": 99}).items():
+        (data / name).parent.mkdir(parents=True, exist_ok=True)
+        (data / name).write_bytes(dice.randbytes(size) + bytes(9000))
+    with lmdb.open(str(data / "replicas/1/live"), sync=False, lib_version=0) as live, live.begin(write=True) as txn:
+        for key in range(40):
+            txn.put(b"%d" % key, bytes([seed]) * (300 if key else 9000))
+    return contents(data)
+
+
+def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
+    """Every way meets every part; no other file changes, no place undoes another, and a repair is seen."""
+    old, sound = directory(tmp_path, 1), directory(tmp_path, 2)
+    done = set()
+    for seed in range(60):
+        dice = random.Random(seed)
+        places = damage(tmp_path, dice, dice.sample(WAYS, len(WAYS)), old=old)
+        changed = {file for file, content in contents(tmp_path).items() if content != sound[file]}
+        assert {place.file for place in places} - {tmp_path / SPARE} == changed
+        assert all(place.remains() for place in places if place.part != LIVE)
+        assert [place.part for place in places].count(HARD_STATE) <= 1
+        for file in changed:
+            with file.open("r+b") as repaired:
+                repaired.write(sound[file])
+        assert not any(place.remains() for place in places)
+        done |= {(place.part, place.way) for place in places}
+    assert {(part, way) for part in PARTS for way in WAYS} == done
+
+
+def test_bytes_in_use_are_all_present_values_and_no_former_ones(tmp_path: Path) -> None:
+    """LMDB's free pages keep old values, where damage would prove nothing."""
+    directory(tmp_path, 0xAB)
+    content = directory(tmp_path, 0xCD)[tmp_path / "replicas/1/live/data.mdb"]
+    used = b"".join(content[span.start : span.stop] for span in lmdb_spans(content))
+    assert b"\xab" * 8 in content
+    assert b"\xab" * 8 not in used
+    assert 39 + 9000 // 300 == used.count(b"\xcd" * 300)
+
+
+@pytest.mark.parametrize(
+    ("reads", "expected"),
+    [
+        ([b"new", b"maybe"], []),
+        ([b"old"], [LOST]),
+        ([b"maybe", b"new"], [LOST]),
+        ([b"nex", b"new"], [WRONG_VALUE]),
+        ([None], [WRONG_ABSENCE]),
+    ],
+)
+def test_ledger_tells_the_wrong_answers_apart(reads: list[bytes | None], expected: list[str]) -> None:
+    """An unanswered write may take effect late, and counts once it was seen."""
+    findings: list[str] = []
+    ledger = Ledger(Counter(), findings)
+    ledger.acknowledged(b"k", b"old")
+    ledger.unanswered(b"k", b"maybe")
+    ledger.acknowledged(b"k", b"new")
+    for value in reads:
+        ledger.found(b"k", value)
+    assert expected == [each.partition(":")[0] for each in findings]
+
+
+def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
+    """Also after the way through a file."""
+    trial = partial(Trial, FLIP, LIVE, "file")
+    good = Round("running", [trial(detected=True, gone=True), trial(detected=False, gone=True)], 2.0)
+    bad = Round("running", [trial(detected=True, gone=False)], None, {LOST: 7, WRONG_ABSENCE: 4}, ["lost"])
+    Results("origin", [good, good, bad]).save(tmp_path / "results")
+    table = Results.load(tmp_path / "results").table()
+    assert "3 rounds, of which 1 failed" in table
+    assert "| flipped bit | 5 | 3 | 2 | 2 | 1 | 4 | 7 | 2.0 / inf |" in table
+
+
+async def played(folder: Path, *plays: Play, bug: str = "", volume: str = "") -> Results:
+    """With a client whose patience outlasts a busy machine."""
+    campaign = Campaign("flips", lambda *_: iter(plays), volume, request_seconds=30)
+    return await conduct(campaign, len(plays), seed=1, folder=folder, bug=bug)
+
+
+@pytest.mark.long
+async def test_no_request_fails_while_a_segment_is_repaired(tmp_path: Path) -> None:
+    """The segment is the leader's, and the Python client goes on writing and reading."""
+    results = await played(tmp_path, rounds.one_segment)
+    assert [] == results.problems
+    assert [(True, True)] == [(each.detected, each.gone) for each in results.rounds[0].trials]
+
+
+@pytest.mark.long
+async def test_flips_find_a_node_that_serves_damaged_records(tmp_path: Path) -> None:
+    """The canary: a flipped bit reaches a client, and is counted."""
+    results = await played(tmp_path, *[partial(rounds.running, [FLIP] * 10)] * 20, bug="records_without_checksums")
+    assert WRONG_VALUE in results.rounds[-1].counts, results.problems
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", ["", "no_fsync"])
+async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
+    """The canary, and the same cut without the bug."""
+    if why := doctor.CAPABILITIES["power-cut"]():
+        pytest.skip(why)
+
+    async def cut(stage: Stage, round_: Round) -> None:
+        for node in stage.scene.nodes:
+            # As the kernel does by and by. Without that the bug leaves no cluster that could be asked.
+            await asyncio.to_thread(subprocess.run, ["sync", "--file-system", node.data], check=True)
+        await rounds.power_cut("all nodes", "power-cut-all", stage, round_)
+
+    for attempt in range(3):
+        results = await played(tmp_path / str(attempt), cut, bug=bug, volume="loop")
+        assert bool(bug) == bool(results.problems), results.problems
+        # If their hard state reached the disk, nodes notice the loss and refuse to serve: then no lost write can be counted.
+        if results.rounds[0].trials[0].gone:
+            break
+    assert bool(bug) == (LOST in results.rounds[0].counts)
