@@ -28,6 +28,7 @@ USER 10001:10001
 VOLUME /var/lib/raftcache
 # Clients, nodes, operators. By default they listen on loopback: set RAFTCACHE_LISTEN__* and either certificates
 # (RAFTCACHE_TLS__*) or, in a network of your own, RAFTCACHE_TLS__INSECURE=true. See compose.yaml.
+# With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
 # Liveness only: a node without quorum is not made better by a restart.

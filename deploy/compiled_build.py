@@ -26,6 +26,9 @@ sys.path.insert(0, str(Path(__file__).parent))  # hatchling loads this file by i
 
 import spell_out
 
+COMPILER_FLAGS = ("-fno-plt",)
+"""Compiled code consists mostly of calls into the interpreter's library. This saves a jump in each."""
+
 
 class CompiledBuild(BuildHookInterface[WheelBuilderConfig]):
     """See the module."""
@@ -74,7 +77,7 @@ class BuildExtensions(build_ext):  # type: ignore[misc] # setuptools has no type
                 [source],
                 output_dir=self.build_temp,
                 include_dirs=extension.include_dirs,
-                extra_postargs=extension.extra_compile_args,
+                extra_postargs=[*extension.extra_compile_args, *COMPILER_FLAGS],
             )
             return objects
 

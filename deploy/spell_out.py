@@ -1,7 +1,9 @@
-"""What `compiled_build` does to its copy of the sources before mypyc compiles it: dataclasses get an `__init__` in plain code.
+"""What `compiled_build` does to its copy of the sources before mypyc compiles it.
 
-`@dataclass` writes `__init__` while the program runs, where no compiler sees it, and so the objects of a compiled build were made
-by the interpreter: some ten for each request, which cost a get a quarter of its time. Spelled out, they are compiled too.
+Constants become `Final`. Without that, mypyc looks each one up in the module's dictionary at every use.
+
+Dataclasses get an `__init__` in plain code. `@dataclass` writes it while the program runs, where no compiler sees it,
+so the interpreter made the objects: some ten for each request, which cost a get a quarter of its time.
 
 Only classes for which that is the same are changed: not frozen, without bases that have fields, without an `__init__` or
 `__post_init__` of their own, and with no more said about a field than its default or its factory. The others stay as they are.
@@ -17,7 +19,7 @@ def spell_out_files(paths: Sequence[Path]) -> None:
     """Changes the files."""
     fieldless = fieldless_classes(paths)
     for path in paths:
-        path.write_text(spell_out(path.read_text(), fieldless))
+        path.write_text(spell_out(with_final_constants(path.read_text()), fieldless))
 
 
 def compiled_files(tree: Path) -> Iterator[Path]:
@@ -41,6 +43,20 @@ def fieldless_classes(paths: Iterable[Path]) -> frozenset[str]:
     }:
         found |= more
     return frozenset(found)
+
+
+def with_final_constants(source: str) -> str:
+    """The same module, with `NAME: Final = value` for each `NAME = value` at its top level."""
+    lines, body = source.splitlines(keepends=True), ast.parse(source).body
+    for statement in body:
+        match statement:
+            case ast.Assign(value=ast.Call(func=ast.Name(id="TypeVar" | "ParamSpec"))):
+                pass
+            case ast.Assign(targets=[ast.Name(id=name)]) if name.isupper():
+                at = statement.lineno - 1
+                lines[at] = lines[at].replace(name, f'{name}: "Final"', 1)
+    # At the end, so that line numbers stay true.
+    return "".join([*lines, "from typing import Final\n"])
 
 
 def spell_out(source: str, fieldless: frozenset[str] = frozenset()) -> str:

@@ -48,6 +48,8 @@ def test_yaml_satisfies_yamllint() -> None:
         DEPLOY / ".yamllint",
         *sorted(DEPLOY.glob("*.yaml")),
         DEPLOY / ".hadolint.yaml",
+        DEPLOY / "kubernetes",
+        DEPLOY / "monitoring",
     )
 
 

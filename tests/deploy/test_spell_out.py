@@ -129,3 +129,10 @@ FROZEN = "from dataclasses import dataclass, field\n@dataclass(slots=True, froze
 def test_where_it_would_not_be_the_same_nothing_is_changed(source: str) -> None:
     """Frozen, with more said about a field, with more to do, with a base, by keyword, or no dataclass at all."""
     assert source == spelling.spell_out(source)
+
+
+def test_constants_become_final_and_nothing_else_does() -> None:
+    """Type variables, aliases, variables and members of classes keep their meaning, and every line its number."""
+    rest = 'T = TypeVar("T")\nAlias = int\nstate = 1\nTYPED: int = 2\nclass Kind:\n    MEMBER = 1\n'
+    expected = f'_MAX: "Final" = OTHER_MAX\n{rest}from typing import Final\n'
+    assert expected == spelling.with_final_constants(f"_MAX = OTHER_MAX\n{rest}")

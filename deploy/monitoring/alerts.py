@@ -1,0 +1,181 @@
+"""The alerts: the source of alerts.yaml, and of their table in the documents. tests/deploy/test_monitoring.py fires each of them.
+
+Rules of this file:
+- `critical` means that requests fail or data is at risk; what the cluster rides out is a `warning`;
+- no alert needs a `shard` label: nodes with many shards export none;
+- only the server's own errors count as failures. Cancelled calls, quotas and bad input are the clients' business.
+"""
+
+import textwrap
+from dataclasses import dataclass
+
+from raftcache.telemetry import names
+from raftcache.telemetry.names import Metric
+
+
+@dataclass(frozen=True, slots=True)
+class Alert:
+    """Fires when `condition` has held for so many `minutes`. `page`, in docs/operating, says what to do."""
+
+    name: str
+    summary: str
+    page: str
+    condition: str
+    minutes: int
+    severity: str = "warning"
+
+
+def _events(*events: str) -> str:
+    assert set(events) <= set(names.EVENTS), events
+    return f'{names.EVENTS_TOTAL.name}{{event=~"{"|".join(events)}"}}'
+
+
+def _in_the_last_hour(*events: str) -> str:
+    # An increase misses what a node found before its first scrape.
+    counter, young = _events(*events), "time() - process_start_time_seconds < 3600"
+    return f"sum without (event) (increase({counter}[1h]) > 0 or ({counter} > 0 and ignoring (event) {young}))"
+
+
+def _p99(metric: Metric) -> str:
+    return f"histogram_quantile(0.99, rate({metric.name}_bucket[5m]))"
+
+
+def _calls(codes: str) -> str:
+    return f'sum without (method, code) (rate({names.RPC_HANDLED.name}{{code=~"{codes}"}}[5m]))'
+
+
+ALERTS = (
+    Alert(
+        "NoLeader",
+        "Shards have no leader and serve no requests.",
+        "quorum-lost.md",
+        f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name}",
+        minutes=1,
+        severity="critical",
+    ),
+    Alert(
+        "RequestsFail",
+        "More than 5 % of the calls fail.",
+        "troubleshooting.md",
+        f"{_calls('UNAVAILABLE|UNKNOWN|INTERNAL|DATA_LOSS')} > 0.05 * {_calls('.+')}",
+        minutes=6,
+        severity="critical",
+    ),
+    Alert(
+        "DiskFull",
+        "The disk is full, and the node refuses writes.",
+        "disk-full.md",
+        f"{names.NODE_DISK_FULL.name} > 0",
+        minutes=1,
+        severity="critical",
+    ),
+    Alert(
+        "MemoryFull",
+        "The memory is full, and the node refuses writes.",
+        "troubleshooting.md#memory-is-full",
+        f"{names.NODE_MEMORY_FULL.name} > 0",
+        minutes=1,
+        severity="critical",
+    ),
+    Alert(
+        "ShardFull",
+        "A shard is full and refuses writes.",
+        "troubleshooting.md#a-shard-is-full",
+        f"{names.NODE_FULL.name} > 0",
+        minutes=1,
+        severity="critical",
+    ),
+    Alert(
+        "ReplicaBroken",
+        "A replica has stopped, or stays in limbo.",
+        "corruption.md",
+        f"{names.NODE_STOPPED.name} + {names.NODE_IN_LIMBO.name} > 0",
+        minutes=5,
+        severity="critical",
+    ),
+    Alert("NodeDown", "Prometheus cannot reach the node.", "node-lost.md", 'up{job=~".*raftcache.*"} == 0', minutes=3),
+    Alert(
+        "PeerUnreachable",
+        "The node cannot deliver its messages to another node.",
+        "node-lost.md",
+        f"count without (peer) ({names.PEER_CONNECTED.name} == 0 and rate({names.PEER_SEND_FAILURES.name}[5m]) > 0)",
+        minutes=6,
+    ),
+    Alert(
+        "DiskFillsUp",
+        "At the pace of the last hour, the disk is full within four hours.",
+        "disk-full.md",
+        f"predict_linear({names.NODE_DISK_FREE.name}[1h], 4 * 3600) < 0",
+        minutes=30,
+    ),
+    Alert(
+        "DiskSlow",
+        "The p99 of fsync is above 100 ms.",
+        "slow-disk.md",
+        f"{_p99(names.WAL_FSYNC_SECONDS)} > 0.1",
+        minutes=10,
+    ),
+    Alert(
+        "LoopLags",
+        "The node lacks CPU time: the p99 of its event loop's lag is above 50 ms.",
+        "hot-shard.md",
+        f"{_p99(names.LOOP_LAG)} > 0.05",
+        minutes=10,
+    ),
+    Alert(
+        "Overloaded",
+        "The node refuses requests because too many are in flight.",
+        "troubleshooting.md#too-much-load",
+        f"rate({names.RPC_REFUSED.name}[5m]) > 0",
+        minutes=10,
+    ),
+    Alert(
+        "LeadersFlap",
+        "The average shard keeps changing its leader.",
+        "slow-disk.md",
+        f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * sum without (role) ({names.NODE_REPLICAS.name})",
+        minutes=20,
+    ),
+    Alert(
+        "DamageFound",
+        "The node has found damaged or differing data in the last hour.",
+        "corruption.md",
+        _in_the_last_hour("damage_found", "log_damaged", "replicas_differ"),
+        minutes=0,
+    ),
+    Alert(
+        "CertificateExpires",
+        "A certificate expires within 14 days.",
+        "certificates.md",
+        f"min without (port) ({names.CERTIFICATE_EXPIRY.name}) - time() < 14 * 86400",
+        minutes=5,
+    ),
+    Alert(
+        "ChangeStuck",
+        "A change of the cluster makes no progress.",
+        "stuck-change.md",
+        f"max by (job) ({names.OPS_STALLED.name}) > 0",
+        minutes=5,
+    ),
+)
+
+
+def rules() -> str:
+    """The rule file."""
+    head = "---\n# Made by `make docs` from alerts.py. How to use it: docs/operating/monitoring.md.\n"
+    return head + "groups:\n  - name: raftcache\n    rules:\n" + "".join(map(_rule, ALERTS))
+
+
+def _rule(alert: Alert) -> str:
+    condition = "\n          ".join(textwrap.wrap(alert.condition, 110))
+    return f"""\
+      - alert: Raftcache{alert.name}
+        expr: >-
+          {condition}
+        for: {alert.minutes}m
+        labels:
+          severity: {alert.severity}
+        annotations:
+          summary: "{alert.summary}"
+          runbook_url: docs/operating/{alert.page}
+"""

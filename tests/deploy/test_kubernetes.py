@@ -1,0 +1,91 @@
+"""The manifests for Kubernetes: held to its schemas, to each other, and to the program that they start."""
+
+import re
+import shlex
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from raftcache.server.supervisor import STOP_SECONDS
+from raftcache.version import VERSION
+from tests.deploy.test_deploy import BIN, DEPLOY, TOP, run
+from tests.integration.test_documents import BLOCK, Reader
+
+KUSTOMIZATION = yaml.safe_load((DEPLOY / "kubernetes/kustomization.yaml").read_text())
+FILES = [DEPLOY / "kubernetes" / name for name in KUSTOMIZATION["resources"]]
+
+
+def spec(kind: str, name: str = "raftcache") -> dict[str, Any]:
+    objects = (each for path in FILES for each in yaml.safe_load_all(path.read_text()))
+    return next(each["spec"] for each in objects if (kind, name) == (each["kind"], each["metadata"]["name"]))
+
+
+def test_the_objects_fit_each_other() -> None:
+    """No schema notices a selector that matches nothing, or a pod that is killed while it drains."""
+    pods = spec("StatefulSet")
+    labels, pod = pods["template"]["metadata"]["labels"], pods["template"]["spec"]
+    names = spec("Service", pods["serviceName"])
+    assert names["publishNotReadyAddresses"]
+    assert labels == names["selector"] == spec("Service")["selector"]
+    assert {"matchLabels": labels} == pods["selector"] == spec("PodDisruptionBudget")["selector"]
+    _, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert int(seconds) + STOP_SECONDS < pod["terminationGracePeriodSeconds"]
+    assert VERSION == KUSTOMIZATION["images"][0]["newTag"]
+
+
+@pytest.mark.long
+def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
+    """A misspelt field does not."""
+    validate = [BIN / "kubernetes-validate", "--strict"]
+    assert 5 == run(*validate, *FILES).count("passed for resource")
+    canary = tmp_path / "canary.yaml"
+    canary.write_text(FILES[0].read_text().replace("livenessProbe", "lifenessProbe"))
+    assert subprocess.run([*validate, canary], capture_output=True, check=False).returncode
+
+
+@pytest.mark.long
+def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
+    """With loopback addresses for pods: live and not ready without a quorum, ready after the Job, which may run twice."""
+    (server,) = spec("StatefulSet")["template"]["spec"]["containers"]
+    (job,) = spec("Job", "raftcache-init")["template"]["spec"]["containers"]
+    attempts = spec("Job", "raftcache-init")["backoffLimit"]
+
+    def command(container: dict[str, Any], pod: int = 0) -> str:
+        text = shlex.join(["raftcache", *container["args"]])
+        for there, here in {
+            "$(POD)": f"raftcache-{pod}",
+            "0.0.0.0": f"127.0.0.{pod + 1}",
+            "6379": "7403",
+            "/var/lib/raftcache": f"data-{pod}",
+            "/etc/raftcache/tls": "certs/node-pods",
+            "/etc/raftcache": "certs",
+        }.items():
+            text = text.replace(there, here)
+        return re.sub(
+            r"raftcache-(\d)\.raftcache-pods\.\$\(NAMESPACE\)\.svc", lambda pod: f"127.0.0.{int(pod[1]) + 1}", text
+        )
+
+    def probe(kind: str) -> str:
+        return f"curl -fsS http://127.0.0.1:7402{server[kind]['httpGet']['path']}"
+
+    ((_, certificates),) = BLOCK.findall((TOP / "docs/operating/kubernetes.md").read_text())
+    script = [
+        certificates,
+        "export RAFTCACHE_LIMITS__MEMORY_BYTES_MAX=1GiB",  # two nodes at most, on any machine
+        *(
+            f"{command(server, pod)} --ready-file {pod} & until [ -e {pod} ]; do kill -0 $!; sleep 0.2; done"
+            for pod in range(3)
+        ),
+        probe("livenessProbe"),
+        f"if {probe('readinessProbe')}; then exit 1; fi",
+        *[f"for _ in $(seq {attempts}); do {command(job)} && break; done"] * 2,
+        f"{probe('readinessProbe')} --retry 100 --retry-delay 1",
+    ]
+    reader = Reader(tmp_path)
+    try:
+        assert "nothing was changed" in reader.type("sh", "\n".join(script))
+    finally:
+        reader.leave()
