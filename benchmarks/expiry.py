@@ -17,7 +17,7 @@ from benchmarks.systems import BATCH, PUT, SHARD, Raftcache, raftcache_cluster
 from benchmarks.throughput import SEED, VALUE, Plan, keys_of, random_requests, unary
 from raftcache.v1 import kv_pb2
 
-SECONDS_PER_KEY = 130e-6
+SECONDS_PER_KEY = 150e-6
 """Keys live long enough to write them, restart, and collect the expiry index again."""
 PUTS_PER_BATCH = 500
 WINDOWS, WINDOW_SECONDS = 7, 2.0
@@ -63,6 +63,8 @@ def main(count: int) -> None:
             system.settle()
             time.sleep(max(0.0, ends - (WINDOWS + 2) * WINDOW_SECONDS - time.monotonic()))
             say(f"before: p99 {p99_ms(system):.1f} ms, {stored(system):,} keys")
+            if time.monotonic() > ends:
+                raise RuntimeError("the keys expired before the baseline was taken: raise SECONDS_PER_KEY")
             time.sleep(max(0.0, ends + 1 - time.monotonic()))
             say(f"after:  p99 {p99_ms(system):.1f} ms, {stored(system):,} keys")
 

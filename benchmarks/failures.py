@@ -1,10 +1,11 @@
 """What clients notice when a leader dies, and when it is stopped in order."""
 
+import contextlib
 import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import grpc
@@ -89,6 +90,19 @@ def clean_stops(system: Raftcache, times: int) -> Stops:
     The client is ours, with sessions: it may try again, and each write happens once.
     """
     healed(system)
+    with writing(system) as stops:
+        for _ in range(times):
+            time.sleep(AROUND_SECONDS)
+            _stop(system.leader_node(), stops)
+            time.sleep(AROUND_SECONDS)
+            stops.stopped[-1].start()
+            healed(system)
+    return stops
+
+
+@contextlib.contextmanager
+def writing(system: Raftcache) -> Iterator[Stops]:
+    """Clients write meanwhile; yields what they see."""
     stopping = threading.Event()
     stops = Stops()
     with Client(system.cluster.endpoints) as client:
@@ -99,17 +113,11 @@ def clean_stops(system: Raftcache, times: int) -> Stops:
         for thread in threads:
             thread.start()
         try:
-            for _ in range(times):
-                stopping.wait(AROUND_SECONDS)
-                _stop(system.leader_node(), stops)
-                stopping.wait(AROUND_SECONDS)
-                stops.stopped[-1].start()
-                healed(system)
+            yield stops
         finally:
             stopping.set()
             for thread in threads:
                 thread.join()
-    return stops
 
 
 def _stop(leader: Node, stops: Stops) -> None:

@@ -20,7 +20,8 @@ from benchmarks import messages, prometheus
 from benchmarks.messages import ETCD_PUT, ETCD_RANGE
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
-from tests.support.cluster import Cluster, Node, free_ports, running, wait_until
+from tests.support.cluster import Cluster, Node, running, wait_until
+from tests.support.ports import free_ports
 
 PUT = "/raftcache.v1.KvService/Put"
 GET = "/raftcache.v1.KvService/Get"

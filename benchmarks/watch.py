@@ -1,4 +1,4 @@
-"""What watchers wait for, and what they cost: `python -m benchmarks.watch [SECONDS]`, about 90 seconds.
+"""What watchers wait for, and what they cost: `python -m benchmarks.watch [SECONDS]`, about two minutes.
 
 Lag: from sending a put to its event at a follower, while another process keeps 64 puts of other keys outstanding; ours and etcd's.
 Cost: CPU time of the leader and of the watchers' node per put, with one put at a time, each waited for by all its watchers.
@@ -11,6 +11,7 @@ import statistics
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import grpc
@@ -18,6 +19,7 @@ import grpc
 from benchmarks import usage
 from benchmarks.loader import run_unary
 from benchmarks.messages import field, framed
+from benchmarks.pairs import SLOW_PAIRS, compare
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.systems import Etcd, Raftcache, etcd_cluster, etcd_installed, raftcache_cluster
 from benchmarks.throughput import VALUE, keys_of
@@ -103,19 +105,19 @@ def cost(system: Raftcache, what: str, keys: list[bytes], seconds: float) -> Non
 
 
 def main(seconds: float) -> None:
-    with scratch_directory(TOP / "build") as scratch:
-        with raftcache_cluster(scratch / "ours") as ours:
-            cost(ours, "no watcher", [], seconds / 2)
-            cost(ours, "1 watcher", [HOT], seconds / 2)
-            cost(ours, "10,000 watchers of a key each", [HOT, *keys_of(9_999)], seconds / 2)
-            cost(ours, "1,000 watchers of one key", [HOT] * 1_000, seconds / 2)
-            p99 = lag_p99_ms(ours, seconds)
+    with scratch_directory(TOP / "build") as scratch, raftcache_cluster(scratch / "ours") as ours:
+        cost(ours, "no watcher", [], seconds)
+        cost(ours, "1 watcher", [HOT], seconds)
+        cost(ours, "10,000 watchers of a key each", [HOT, *keys_of(9_999)], seconds)
+        cost(ours, "1,000 watchers of one key", [HOT] * 1_000, seconds)
         if not etcd_installed():
+            lag_p99_ms(ours, seconds)
             say("etcd is not installed: no comparison")
             return
         with etcd_cluster(scratch / "etcd") as etcd:
-            say(f"lag p99: {p99 / lag_p99_ms(etcd, seconds):.2f} of etcd's")
+            turns = [partial(lag_p99_ms, system, seconds) for system in (etcd, ours)]
+            compare("lag p99 of etcd; ours, ms", SLOW_PAIRS, *turns)
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]) if sys.argv[1:] else 16.0)
+    main(float(sys.argv[1]) if sys.argv[1:] else 5.0)
