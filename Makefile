@@ -20,15 +20,17 @@ STAMP := $(VENV)/.installed
 PYTEST_ARGS ?=
 EXAMPLES_NODE := $(patsubst %/package.json,%/node_modules/.installed,$(wildcard examples/*/package.json))
 
-.PHONY: help setup versions upgrade newest other-python native native-tree wheels test conformance check lint format types contracts proto proto-drift docs demo bench bench-sizes soak sim zoo mutants jepsen jepsen-doctor fuzz clean
+.PHONY: help setup versions upgrade newest other-python native native-tree wheels test test-long conformance redis-suites check lint format types contracts proto proto-drift docs demo bench bench-sizes soak sim zoo mutants jepsen jepsen-doctor flips power-cuts fuzz clean
 
 help:
 	@echo "make setup        create $(VENV) and install what the project needs"
 	@echo "make test         run the tests (sets up first)"
+	@echo "make test-long    the tests that take too long for that"
 	@echo "make newest       the same with the newest versions allowed; make upgrade moves the lock to them"
 	@echo "make other-python the tests without processes on a second supported Python"
 	@echo "make native       compile the hot path (a wheel in dist/); make wheels does it for every supported Python"
 	@echo "make conformance  the tests of the fronts by clients of several makes, a part of make test"
+	@echo "make redis-suites the tests that Redis' clients ship, against three nodes (KILL=1: while leaders are killed)"
 	@echo "make check        lint, types, contracts, generated code, then the tests: what CI runs"
 	@echo "make lint         ruff check, ruff format --check"
 	@echo "make format       let ruff fix and format what it can"
@@ -44,7 +46,9 @@ help:
 	@echo "make zoo          is each deliberate bug caught, by what, and how soon?"
 	@echo "make mutants      200 small changes of raft/, kv/ and storage/: does a test or the simulator notice?"
 	@echo "make jepsen       faults on real nodes, and what the clients may conclude (make jepsen-doctor: which faults)"
-	@echo "make fuzz         coverage-guided fuzzing of the HTTP/2 front"
+	@echo "make flips        damage to the files of real nodes: is it found and repaired, is nothing lost?"
+	@echo "make power-cuts   the same for power cuts on loop mounts (as root)"
+	@echo "make fuzz         coverage-guided fuzzing of the HTTP/2 front and the Redis parser"
 	@echo "make clean        remove caches and $(VENV)"
 
 # --- Set-up -------------------------------------------------------------------------------------------------------
@@ -109,10 +113,11 @@ $(UV): | setup
 	@$(BIN)/python -m venv .venv-lock && .venv-lock/bin/python -m pip install --quiet --disable-pip-version-check 'uv>=0.9,<1'
 upgrade: $(UV)
 	@$(COMPILE) --extra dev pyproject.toml -o requirements/dev.txt
-	@$(COMPILE) --extra server --extra otlp pyproject.toml -c requirements/dev.txt -o requirements/server.txt
+	@$(COMPILE) --extra server --extra lua --extra otlp pyproject.toml -c requirements/dev.txt -o requirements/server.txt
+	@for group in s3 kubernetes redis; do $(COMPILE) --group $$group -c requirements/dev.txt -o requirements/$$group.txt; done
 	@for group in fuzz proto; do $(COMPILE) --group $$group -o requirements/$$group.txt; done
-	@cd examples/nodejs && npm install --package-lock-only --silent --no-audit --no-fund
-	@git diff --stat -- requirements examples/nodejs
+	@for each in nodejs redis/express; do (cd examples/$$each && npm install --package-lock-only --silent --no-audit --no-fund); done
+	@git diff --stat -- requirements examples
 
 # --- The compiled build -------------------------------------------------------------------------------------------
 
@@ -150,7 +155,9 @@ $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.p
 	@diff <($(BIN)/python -m tests.simulation $(NATIVE_SEEDS)) <(cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m tests.simulation $(NATIVE_SEEDS))
 	@echo "native: clients of a cluster that runs it"
 	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m pytest -q -p no:cacheprovider tests/integration/test_clients.py \
-		$(foreach feature,expiry leases ranges watch,tests/client/test_$(feature).py) tests/namespaces/test_cluster.py
+		$(foreach feature,expiry leases ranges watch,tests/client/test_$(feature).py) tests/namespaces/test_cluster.py \
+		tests/redis_front/test_served.py tests/integration/test_backup.py \
+		-m "not long" $(foreach part,front like_redis bad_days sockets,tests/redis_front/test_$(part).py)
 	@mkdir -p dist && cp $(@D)/dist/*.whl dist/ && ls dist/*.whl
 	@touch $@
 
@@ -171,14 +178,19 @@ examples/%/node_modules/.installed: examples/%/package-lock.json
 # --- Checks -------------------------------------------------------------------------------------------------------
 
 test: setup $(EXAMPLES_NODE)
-	$(BIN)/python -m pytest -q -n 2 --dist loadgroup $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -q -n 2 --dist loadgroup -m "not long" $(PYTEST_ARGS)
+
+test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed examples/redis/express/node_modules/.installed
+	@$(PIP) install --require-hashes -r requirements/kubernetes.txt
+	@$(PIP) install --require-hashes -r requirements/s3.txt
+	$(BIN)/python -m pytest -q -n 2 --dist loadgroup -m long $(PYTEST_ARGS)
 
 # In an environment of its own, the newest of everything that pyproject.toml allows: what the next `make upgrade` would bring.
 newest:
 	@rm -f .venv-newest/.installed
 	@$(MAKE) --no-print-directory VENV=.venv-newest NEWEST=1 test
 
-# On another supported Python than `make test`, if this machine has one: all tests that start no processes, and the demo.
+# On another supported Python than `make test`, if this machine has one: most tests that start no processes, and the demo.
 other-python: setup
 	@mine=$$($(BIN)/python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \
 	for python in $(PYTHONS); do \
@@ -188,12 +200,22 @@ other-python: setup
 		fi; \
 	done; \
 	echo "NOT TESTED on a second Python: this machine has none of 3.11 to 3.14 but $$mine"
-OTHER_PYTHON_TESTS := tests/raft tests/kv tests/storage tests/transport tests/node tests/gateway tests/edge tests/simulation \
-	tests/telemetry tests/config tests/integration/test_demo.py
+OTHER_PYTHON_TESTS := tests/raft tests/kv tests/storage tests/transport tests/node tests/gateway tests/edge \
+	tests/simulation/test_simulation.py tests/telemetry tests/config tests/integration/test_demo.py
 
 conformance: setup $(EXAMPLES_NODE)
 	$(BIN)/python -m pytest -q tests/edge/test_conformance.py tests/edge/test_fronts.py tests/edge/test_rfc9113.py \
 		tests/edge/test_python_client.py tests/edge/test_nodejs_example.py $(PYTEST_ARGS)
+
+# Users of Redis have an environment of their own: their tests bring plugins of pytest that ours must not meet.
+.venv-redis/.installed: requirements/redis.txt | setup
+	@$(BIN)/python -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r $<
+	@touch $@
+
+# make redis-suites SUITES="django rails" KILL=1        tests/redis_suites/README.md
+redis-suites: .venv-redis/.installed
+	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
 check: lint types contracts proto-drift
 	@$(MAKE) --no-print-directory test
@@ -208,7 +230,7 @@ format: setup
 	$(BIN)/ruff format .
 
 types: setup
-	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy proto/client_methods.py docs/generate.py tests/client/typed_program.py
+	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py tests/client/typed_program.py
 
 contracts: setup
 	$(BIN)/lint-imports --no-logo
@@ -247,9 +269,11 @@ soak: native-tree
 
 # make sim                            one minute of fresh seeds;  make sim MINUTES=60  for long runs
 # make sim SEED=1234 [LANES=1]        replays one seed; FAULTS=3,17 and CALM=name=value,... as a failure prints them
+# make sim DAMAGE=minority            every seed damages disks; also scattered, beyond (docs/proof/simulator.md)
+# make sim PLANNER=1                  every seed runs the planner and operators' ops, and most lose a node
 # make sim COVERAGE=1                 what of raft/ and storage/ the seeds reach, branch by branch (and at a third of the speed)
-SIM = -m tests.simulation $(if $(SEED),$(SEED),--minutes $(or $(MINUTES),1)) $(if $(FIRST),--first $(FIRST)) \
-	$(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)
+SIM = -m tests.simulation $(if $(SEED),$(SEED),--minutes $(or $(MINUTES),1)) $(if $(FIRST),--first $(FIRST)) $(if $(PLANNER),--planner) \
+	$(if $(DAMAGE),--damage $(DAMAGE)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)
 sim: native-tree
 ifdef COVERAGE
 	$(BIN)/python -m coverage run --branch --include='raftcache/raft/*,raftcache/storage/*' --data-file=.coverage.sim $(SIM)
@@ -284,7 +308,18 @@ jepsen: setup
 jepsen-doctor: setup
 	$(JEPSEN) doctor --nodes $(NODES)
 
-# make fuzz                            a minute of coverage-guided fuzzing of the HTTP/2 front, shared between all targets
+# make flips N=100                           so many flipped bits, and a fifth as much other damage; also SEED= and BUG=
+# make power-cuts N=100
+# make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults
+CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(JEPSEN) $@ $(if $(N),--count $(N)) \
+	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(PUBLISH),--publish)
+flips: setup
+	$(CAMPAIGN)
+
+power-cuts: setup
+	$(CAMPAIGN)
+
+# make fuzz                            a minute of coverage-guided fuzzing, shared between all targets
 # make fuzz MINUTES=60 TARGET="frames peer"    for long runs, and of these targets alone (tests/edge/fuzz/targets.py has them)
 # make fuzz COVERAGE=1                   what of edge/ and wire/ the corpora reach, branch by branch; fuzzes nothing
 fuzz: setup

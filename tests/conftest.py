@@ -1,13 +1,14 @@
 """What holds for all tests.
 
-Random tests print what replays them (`print_blob`) and have no deadline: a timing is never a pass criterion. A longer run:
-HYPOTHESIS_PROFILE=long make test.
+Random tests print what replays them (`print_blob`) and have no deadline: a timing is never a pass criterion. They try the same
+cases on every day. To search for new ones, and many more: HYPOTHESIS_PROFILE=long make test.
 
 `make test` runs two workers. What starts processes of its own runs in one of them, one test after the other: two clusters at
 a time would take each other's processor, and what they show is what happens when time passes.
 """
 
 import fcntl
+import gc
 import os
 import tempfile
 from collections.abc import Iterator
@@ -16,8 +17,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-settings.register_profile("default", deadline=None, print_blob=True, max_examples=100)
-settings.register_profile("long", settings.get_profile("default"), max_examples=5_000)
+settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
+settings.register_profile("long", settings.get_profile("default"), max_examples=5_000, derandomize=False)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 TOP = Path(__file__).parents[1]
@@ -42,6 +43,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
             item.add_marker(pytest.mark.xdist_group("processes"))
     items.sort(key=_starts_processes, reverse=True)
     yield
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of collected tests stay to the end. The garbage collector need not walk them again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -20,6 +20,7 @@ import raftcache
 from docs.generate import pages
 from raftcache.config.settings import Config
 from raftcache.errors import RaftCacheError
+from raftcache.node.cluster_settings import SETTINGS
 from raftcache.telemetry.names import EVENTS, METRICS
 
 TOP = Path(__file__).parents[1]
@@ -37,7 +38,7 @@ CHECKED_NAMES = [
 ]
 """The documents in which every name is looked up. Those of `docs/proof` name tests, or tell of earlier code."""
 ELSEWHERE = frozenset(
-    {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "lives.json", "addresses.json"}
+    {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "set-aside/", "lives.json", "addresses.json"}
 )
 """Names of others, and of files that are made later."""
 
@@ -174,7 +175,7 @@ def is_setting(name: str) -> bool:
 
 def unknown(span: str) -> bool:
     """Whether a code span has the form of a name of ours and is none."""
-    if span in ELSEWHERE:
+    if span in ELSEWHERE or span in SETTINGS:
         return False
     classes, modules, every = code()
     if re.fullmatch(r"[\w.-]+(/[\w.-]+)*/|[\w.-]+(/[\w.-]+)*\.(py|md|toml|json|mjs|proto|yaml|service|sh)", span):

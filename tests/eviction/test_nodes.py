@@ -8,7 +8,7 @@ from raftcache.kv.limits import CEILINGS
 from raftcache.kv.operations import Delete, Evict, Get, GrantLease, Put, PutManyResult, Transaction, WriteResult
 from raftcache.node import eviction, rankings
 from raftcache.node.kinds import KIND_RANKING, KIND_READS
-from raftcache.node.shared_reads import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX
+from raftcache.node.shared_reads import KEYS_PER_MESSAGE, LEADER_KEYS_PER_TICK, MESSAGES_IN_FLIGHT_MAX
 from tests.eviction.cache import CACHE, Cache, table_of
 from tests.node.nodes import SHARD, Node, Nodes
 
@@ -256,11 +256,22 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     assert ([], [{}] * 3) == (nodes.held, [table_of(node).rankings for node in nodes])
 
 
+def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
+    """Each tick has its share, and the leader itself counts the rest too."""
+    cache = full_cache("lru")
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
+    for _ in range(2):
+        cache.read(HOT[:1] * 2 * LEADER_KEYS_PER_TICK + HOT)
+        cache.nodes.tick()
+    assert 2 * 2 * LEADER_KEYS_PER_TICK // KEYS_PER_MESSAGE == len(cache.nodes.held)
+    assert HOT == hot_survivors(cache)
+
+
 def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
     """They are dropped."""
     cache = full_cache("lru")
     cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
-    cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2))
+    cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2), stale_at=follower(cache))
     assert 2 * MESSAGES_IN_FLIGHT_MAX == len(cache.nodes.held)
 
 

@@ -9,8 +9,8 @@ import pytest
 
 import raftcache
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.exits import Exit
-from tests.support.cluster import Cluster, free_ports, wait_until
+from tests.support.cluster import Cluster, Node, running, wait_until
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +56,23 @@ def test_nodes_that_all_moved_at_once_are_told_their_new_addresses(cluster: Clus
         assert b"v" == found.value
 
 
-def test_node_that_is_put_back_from_a_copy_ends_and_says_what_to_do(cluster: Cluster, tmp_path: Path) -> None:
-    """It does not start again either; the others go on, and `status` says why they refuse it."""
+def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
+    """Until the node is a full member under a new id, has the key, and has deleted what it set aside."""
+
+    def replaced() -> bool:
+        return healthy(cluster) and old not in {each.node for each in cluster.info().nodes}
+
+    wait_until(replaced, "the node to be replaced")
+    assert {"n1": 2, "n2": 2, "n3": 2} == {each.name: each.replicas for each in cluster.info().nodes}
+    with raftcache.Client(node.address, timeout=60) as client:
+        assert client.get("k") is not None
+    wait_until(lambda: not list(node.data.glob("set-aside/*")), "the old data to be deleted")
+
+
+def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
+    """It ends, and `status` says why; started again, as a supervisor does, it is a new node that the others fill."""
     node = cluster.nodes[1]
+    old = cluster.node_id(node)
     node.stop()
     shutil.copytree(node.data, tmp_path / "copy")
     cluster.restart(node)
@@ -69,10 +83,57 @@ def test_node_that_is_put_back_from_a_copy_ends_and_says_what_to_do(cluster: Clu
     node.start(wait=False)
     wait_until(lambda: not node.running, "the restored node to end")
     assert "an old copy" in str(node.events("node_fatal")[-1]["reason"])
-    node.start(wait=False)
-    wait_until(lambda: not node.running, "it to end at once")
-    assert Exit.USAGE == node.exit_status, "a supervisor would try again"
-    assert "raftcache node join" in node.tail()
     wait_until(
         lambda: any("old copy" in problem for problem in cluster.info().problems), "status to say that it is refused"
     )
+    node.start()
+    until_replaced(cluster, node, old)
+    assert "an old copy" in str(node.events("directory_set_aside")[-1]["reason"])
+
+
+@pytest.mark.parametrize(
+    "lost", ["log/hard_state.*", pytest.param("log", marks=pytest.mark.long), pytest.param("*", marks=pytest.mark.long)]
+)
+def test_node_that_lost_its_votes_is_replaced(cluster: Cluster, lost: str) -> None:
+    """Both copies of the hard state, the whole log, or the whole disk: one start is enough."""
+    node = cluster.nodes[2]
+    old = cluster.node_id(node)
+    node.kill()
+    for path in list(node.data.glob(lost)):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    node.start()
+    until_replaced(cluster, node, old)
+
+
+@pytest.mark.long
+def test_clone_does_no_harm_to_its_original(cluster: Cluster) -> None:
+    """It ends, starts over and waits outside with its data, while the original stays the member that it was."""
+    original, clone = cluster.nodes[1], cluster.add_node()
+    members = {each.node: each.peer_address for each in cluster.info().nodes}
+    original.stop()
+    shutil.copytree(original.data, clone.data)
+    cluster.restart(original)
+    wait_until(lambda: healthy(cluster), "the original to be back")
+    clone.name = original.name
+    clone.start(wait=False)
+    wait_until(lambda: not clone.running, "the clone to end")
+    clone.start()
+    wait_until(lambda: healthy(cluster), "the cluster to be healthy")
+    assert members == {each.node: each.peer_address for each in cluster.info().nodes}
+    assert "raftcache node replace" in clone.http("/readyz")[1]
+    assert (clone.data / "set-aside/1/log").exists()
+
+
+def test_single_node_waits_for_its_log(tmp_path: Path) -> None:
+    """Nobody could fill it again, and the log's volume may only be unmounted."""
+    with running(tmp_path, nodes=1, shards=1) as single:
+        [node] = single.nodes
+        old = single.node_id(node)
+        node.kill()
+        away = (node.data / "log").rename(tmp_path / "away")
+        node.start(wait=False)
+        wait_until(lambda: not node.running or (node.data / "set-aside").exists(), "the node to decide")
+        assert not node.running
+        away.rename(node.data / "log")
+        single.restart(node)
+        assert old == single.node_id(node)

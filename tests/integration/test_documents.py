@@ -7,7 +7,6 @@ differ, because 7400 may be taken on a machine that runs tests, and installing i
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -19,7 +18,7 @@ import pytest
 
 from raftcache.cli.exits import Exit
 from tests.support.nodejs import NODE, installed_example
-from tests.support.ports import free_port
+from tests.support.ports import free_ports
 
 TOP = Path(__file__).parents[2]
 PAGES = (
@@ -33,9 +32,23 @@ PAGES = (
     "docs/using/eviction.md",
     "docs/using/expiry.md",
     "docs/using/watch.md",
+    pytest.param("docs/operating/cores.md", marks=pytest.mark.long),
     "docs/using/locks.md",
+    pytest.param("docs/operating/diagnose.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/certificates.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/corruption.md", marks=pytest.mark.long),
     "docs/operating/install.md",
-    "docs/operating/nodes.md",
+    pytest.param("docs/operating/grow-and-shrink.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/stuck-change.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/upgrade.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/node-lost.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/hot-shard.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/quorum-lost.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/console.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/disk-full.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/slow-disk.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/restore.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/backup.md", marks=pytest.mark.long),
 )
 BLOCK = re.compile(r"^```(sh|python|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PORTS = 50
@@ -58,7 +71,7 @@ class Reader:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._base = free_ports(PORTS)
+        self._base = free_ports(PORTS)[0]
         clean = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCACHE_")}
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = clean | {"PATH": path, "XDG_STATE_HOME": str(directory), "TMPDIR": str(directory)}
@@ -100,17 +113,6 @@ class Reader:
         for session in self._sessions:
             with suppress(ProcessLookupError):
                 os.killpg(session, signal.SIGKILL)
-
-
-def free_ports(count: int) -> int:
-    """The first of so many ports in a row on which nobody listens."""
-    while True:
-        first = free_port()
-        with suppress(OSError):
-            for port in range(first, first + count):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-            return first
 
 
 @pytest.fixture

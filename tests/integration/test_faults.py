@@ -149,6 +149,7 @@ def test_wiped_node_does_not_come_back_under_its_old_name(three: Cluster) -> Non
     before = three.node_id(node)
     node.kill()
     shutil.rmtree(node.data)
+    node.name = "another"  # under the same name it would be filled as a new member
     node.start()
     identity = json.loads((node.data / "identity.json").read_text())
     assert before != identity["node"]

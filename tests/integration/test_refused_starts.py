@@ -17,7 +17,8 @@ from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.feature_level import NEWEST
-from tests.support.cluster import Node, free_ports, running, wait_until
+from tests.support.cluster import Node, running, wait_until
+from tests.support.ports import free_ports
 
 UNWRITABLE = "/sys"
 """Where not even root makes a directory; for everybody else the test takes the write permission away from one."""
@@ -73,15 +74,6 @@ def _newer(node: Node, neighbour: Node, old: Path) -> None:
     path.write_text(json.dumps(facts))
 
 
-def _without(part: str) -> Callable[[Node, Node, Path], None]:
-    def prepare(node: Node, neighbour: Node, old: Path) -> None:
-        shutil.copytree(old, node.data)
-        path = node.data / part
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
-
-    return prepare
-
-
 def _log_of_another(node: Node, neighbour: Node, old: Path) -> None:
     """The identity says one node, the log another: half of a directory was copied."""
     shutil.copytree(old, node.data)
@@ -89,6 +81,7 @@ def _log_of_another(node: Node, neighbour: Node, old: Path) -> None:
     facts = json.loads(path.read_text())
     del facts["crc32c"]
     facts["node"] += 1
+    path.with_suffix(".json.mirror").unlink()
     facts["crc32c"] = crc32c(json.dumps(facts, sort_keys=True).encode())
     path.write_text(json.dumps(facts))
 
@@ -115,7 +108,6 @@ CASES = {
     "directory of a newer release": Case(
         _newer, ("feature level 99", f"up to {NEWEST}", "start the newer release again")
     ),
-    "directory without its log": Case(_without("log"), ("log", "raftcache:")),
     "log of another node": Case(_log_of_another, ("log", "node"), status=2),
     "client port in use": Case(
         _settings(listen__client="{neighbour.address}"), ("{neighbour.address}", "in use by another process?")

@@ -21,8 +21,10 @@ from raftcache.version import VERSION
 from tests.support.clients import PlainPuts, PutClient
 from tests.support.cluster import Cluster, Node, wait_until
 from tests.support.load import lost
+from tests.support.operator import operate
+from tests.support.releases import wheel
 
-BEFORE = Path(__file__).with_name("raftcache-0.1.0-py3-none-any.whl")
+LEVELS = {"0.1.0": 1, "0.2.0": 2}
 SMALL_LOG = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.trailing_log_bytes": "16KiB"}
 """Checkpoints and snapshots come often enough for each release to read the other's."""
 
@@ -39,11 +41,11 @@ with raftcache.Client(sys.argv[1]) as rc:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path, older: str) -> Iterator[Cluster]:
     """Three nodes of the older release."""
     cluster = Cluster(tmp_path, shards=2, settings=SMALL_LOG)
     for node in cluster.nodes:
-        node.release = BEFORE
+        node.release = wheel(older)
     try:
         cluster.start()
         yield cluster
@@ -66,24 +68,26 @@ def change_release(cluster: Cluster, node: Node, release: Path | None, how: sign
     wait_until(cluster.level, f"{node.name} to be level")
 
 
-def test_cluster_is_upgraded_node_by_node_and_back(cluster: Cluster) -> None:
+@pytest.mark.parametrize("older", [pytest.param("0.1.0", marks=pytest.mark.long), "0.2.0"])
+def test_cluster_is_upgraded_node_by_node_and_back(cluster: Cluster, older: str) -> None:
     """Nothing acknowledged is lost, no write of a client that retries fails, and each release goes on with the other's files."""
-    assert {"0.1.0"} == versions(cluster)
+    assert {older} == versions(cluster)
     with PutClient(cluster) as client, PlainPuts(cluster) as plain:
-        for release, expected in ((None, VERSION), (BEFORE, "0.1.0"), (None, VERSION)):
+        for release, expected in ((None, VERSION), (wheel(older), older), (None, VERSION)):
             for node, how in zip(cluster.nodes, (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM), strict=True):
                 plain.avoid(node)
                 change_release(cluster, node, release, how)
                 plain.avoid(None)
                 client.progress(20)
             assert {expected} == versions(cluster)
-        assert {1} == {cluster.info().feature_level}
+        assert LEVELS[older] == cluster.info().feature_level
     assert {} == client.errors
     assert [] == lost(cluster, client.acknowledged | plain.acknowledged)
-    assert "client 50" == old_client(cluster)
+    assert "client 50" == old_client(cluster, older)
 
 
-def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> None:
+@pytest.mark.parametrize("older", ["0.1.0"])
+def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster, older: str) -> None:
     """Refused while a node runs the older release; afterwards that release refuses to start on any node's data."""
     first, second, last = cluster.nodes
     request = admin_pb2.RaiseFeatureLevelRequest()
@@ -102,7 +106,7 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
         assert client.touch("of 0.1", 3600)
         assert 3000 < (client.ttl("of 0.1") or 0) <= 3600
     last.stop()
-    last.release = BEFORE
+    last.release = wheel(older)
     last.start(wait=False)
     wait_until(lambda: not last.running, "the older release to end")
     assert "start the newer release again" in last.tail()
@@ -111,11 +115,26 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
     wait_until(cluster.level, f"{last.name} to be level")
 
 
-def old_client(cluster: Cluster) -> str:
+@pytest.mark.long
+@pytest.mark.parametrize("older", LEVELS)
+def test_command_leads_through_an_upgrade_and_back(cluster: Cluster, older: str) -> None:
+    """It begins among nodes that know nothing of it, and raises the level only at the end of the way forward."""
+    ways = (["--keep-level"], VERSION, LEVELS[older]), (["--to", older], older, LEVELS[older]), ([], VERSION, NEWEST)
+    with PutClient(cluster) as client:
+        for words, release, level in ways:
+            package = wheel(older) if release == older else None
+            operate(cluster, "upgrade", *words, install=lambda node, package=package: setattr(node, "release", package))
+            assert ({release}, level) == (versions(cluster), cluster.info().feature_level or 1)
+    assert {} == client.errors
+    assert [] == lost(cluster, client.acknowledged)
+    assert f"upgrade to {VERSION}" in operate(cluster, "ops", "history")
+
+
+def old_client(cluster: Cluster, older: str) -> str:
     """What the older release's client says, used by the newer nodes."""
     done = subprocess.run(
-        [sys.executable, "-P", "-c", OLD_CLIENT, cluster.endpoints, str(BEFORE)],
-        env={**os.environ, "PYTHONPATH": str(BEFORE)},
+        [sys.executable, "-P", "-c", OLD_CLIENT, cluster.endpoints, str(wheel(older))],
+        env={**os.environ, "PYTHONPATH": str(wheel(older))},
         capture_output=True,
         text=True,
         check=False,

@@ -26,25 +26,22 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.v1 import kv_pb2_grpc
-from tests.support.ports import free_port
+from tests.support.ports import free_ports
 
 START_SECONDS = 180.0
 POLL_SECONDS = 0.02
 LEADER_SECONDS = 180.0
 
 
-def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now, all different."""
-    return [free_port() for _ in range(count)]
-
-
-def wait_until(condition: Callable[[], bool], what: str, seconds: float = START_SECONDS) -> None:
+def wait_until(
+    condition: Callable[[], bool], what: str, seconds: float = START_SECONDS, *, poll_seconds: float = POLL_SECONDS
+) -> None:
     """Polls `condition`. Raises: `TimeoutError` that says what was waited for."""
     give_up = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > give_up:
             raise TimeoutError(f"waited {seconds} s for {what}")
-        time.sleep(POLL_SECONDS)
+        time.sleep(poll_seconds)
 
 
 @dataclass
@@ -62,6 +59,8 @@ class Node:
     process: subprocess.Popen[bytes] | None = None
     release: Path | None = None
     """The wheel of another release that the next process runs; None: this tree."""
+    module: str = "raftcache.cli"
+    """What Python runs."""
     starts: int = 0
     paused: bool = False
 
@@ -105,7 +104,7 @@ class Node:
         command = [
             sys.executable,
             "-m",
-            "raftcache.cli",
+            self.module,
             "serve",
             "--ready-file",
             str(self.ready_file),

@@ -1,37 +1,65 @@
-"""Ports for listeners, from below the range out of which the kernel draws those of outgoing connections.
+"""Ports for listeners, which no other test, dev cluster or outgoing connection takes.
 
-A port drawn there by `bind(0)` may be some connection's own a moment later, while its node is down for a restart.
+A port is unused until its node has started, and again during each restart, so finding it free is not enough. A process reserves
+its ports by locking one byte for each in a file that all tests of this user share.
 """
 
+import fcntl
 import os
 import socket
+import tempfile
+from collections import deque
+from pathlib import Path
 
 FIRST, LAST = 20_000, 32_000
-"""Linux draws from 32768 (net.ipv4.ip_local_port_range)."""
+"""Above `raftcache dev --random-ports`. Outgoing connections begin at 32768 (net.ipv4.ip_local_port_range)."""
+RESERVED_MAX = 1_000
+"""A process gives its older ports back, so that long runs leave some to others."""
 
 
-class _Ports:
-    def __init__(self) -> None:
-        # Another run at the same time begins elsewhere.
-        self._next = FIRST + os.getpid() * 61 % (LAST - FIRST)
+class Ports:
+    """Hands out ports, beginning at `start`."""
 
-    def free(self) -> int:
+    def __init__(self, start: int) -> None:
+        self._next = start
+        self._reserved: deque[int] = deque()
+        path = Path(tempfile.gettempdir()) / f"raftcache-ports-{os.getuid()}.lock"
+        self._locks = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+
+    def take(self, count: int) -> list[int]:
+        """Consecutive ports. Raises: `RuntimeError` if there are none."""
+        row: list[int] = []
         for _ in range(LAST - FIRST):
             port = self._next
             self._next = port + 1 if port + 1 < LAST else FIRST
+            if self._reserve(port):
+                row = [*row, port] if row[-1:] == [port - 1] else [port]
+            if len(row) == count:
+                return row
+        raise RuntimeError(f"no {count} consecutive ports from {FIRST} to {LAST} are free")
+
+    def _reserve(self, port: int) -> bool:
+        if len(self._reserved) == RESERVED_MAX:
+            fcntl.lockf(self._locks, fcntl.LOCK_UN, 1, self._reserved.popleft())
+        try:
+            # Lock first: the probe itself must not disturb the port's owner.
+            fcntl.lockf(self._locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+            self._reserved.append(port)
             with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    probe.bind(("127.0.0.1", port))
-                except OSError:
-                    continue
-                return port
-        raise RuntimeError(f"no port from {FIRST} to {LAST} is free")
+                probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True
 
 
-_ports = _Ports()
+_ports = Ports(FIRST + os.getpid() * 61 % (LAST - FIRST))
+
+
+def free_ports(count: int) -> list[int]:
+    """Consecutive ports that nobody uses, reserved for this process."""
+    return _ports.take(count)
 
 
 def free_port() -> int:
-    """A port that nobody listens on now, and that this process was not given lately."""
-    return _ports.free()
+    """One of them."""
+    return free_ports(1)[0]

@@ -1,0 +1,171 @@
+"""The console in a real Chromium. Pictures of it go to build/screenshots."""
+
+import json
+import math
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+import raftcache
+from raftcache.node.api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.findings import Finding
+from raftcache.server.console.documents import cluster_document
+from tests.support.browser import Browser, chromium
+from tests.support.cluster import running, wait_until
+
+pytestmark = pytest.mark.long
+
+TOP = Path(__file__).parents[2]
+CONSOLE = TOP / "raftcache" / "server" / "console"
+HOSTILE = '"><img src=x onerror=attack()>'
+FITS = "return document.documentElement.scrollWidth <= innerWidth"
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with chromium(tmp_path_factory.mktemp("browser")) as browser:
+        yield browser
+
+
+def field_names(value: object) -> set[str]:
+    if isinstance(value, dict):
+        return set(value).union(
+            *(field_names(inner) for name, inner in value.items() if name not in ("fields", "labels"))
+        )
+    return set().union(*map(field_names, value)) if isinstance(value, list) else set()
+
+
+def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, tmp_path: Path) -> None:
+    """Load, a hostile key, a change, other host names, a lost node, a lost quorum, and the loss of the node that serves it."""
+    with running(tmp_path, shards=3, settings={"console.hosts": "cache.test"}) as cluster:
+        first, second, third = cluster.nodes
+        drain = ["node", "drain", third.name, "--reason", HOSTILE, "--endpoints", first.address]
+        subprocess.run([sys.executable, "-m", "raftcache.cli", *drain], check=True)
+        browser.open(f"http://rebound.test:{first.admin_port}/api/v1/load")
+        browser.wait_for("body", "console.hosts")
+
+        documents = []
+        with raftcache.Client(cluster.endpoints, timeout=60) as client:
+
+            def shows(name: str) -> bool:
+                client.put(HOSTILE, b"v")
+                client.get(HOSTILE)
+                documents.append(json.loads(first.http("/api/v1/load")[1]))
+                legends = " ".join(browser.texts("#charts .legend"))
+                return (
+                    [name] == browser.texts("#keys td:first-child")
+                    and "–" not in legends
+                    and documents[-1]["hot_keys"] != []
+                )
+
+            for host, name in (("cache.test", "hidden"), ("127.0.0.1", HOSTILE)):
+                browser.open(f"http://{host}:{first.admin_port}/")
+                wait_until(partial(shows, name), "the hot key, and a number in each chart")
+        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("ops", "events")]
+        browser.wait_for("#summary", "Healthy")
+        browser.wait_for("#ops", HOSTILE)
+        browser.wait_for("#events", "op_filed")
+        assert ([], []) == (browser.texts("main img"), browser.errors())
+        assert "TypeError" == browser.run("try { document.body.innerHTML = '<b>' } catch (error) { return error.name }")
+        browser.photograph("healthy")
+
+        third.kill()
+        browser.wait_for("#nodes", f"{third.name}● down")
+        second.kill()
+        browser.wait_for("#summary", "Quorum lost")
+        browser.wait_for("#findings", "quorum-lost.md")
+        assert [] == browser.texts(".stale")
+        browser.photograph("quorum-lost")
+        documents.append(json.loads(first.http("/api/v1/cluster")[1]))
+        first.kill()
+        browser.wait_for("#errors", "does not answer")
+        browser.wait_for("#summary.stale", "Quorum lost")
+    documented = re.findall(
+        r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))
+    )
+    assert set(documented) == field_names(documents)
+
+
+def large_cluster() -> dict[str, object]:
+    """Made-up documents of 96 nodes, whose ids differ beyond 53 bits, and 1,000 shards. Two nodes are down."""
+    info = ClusterInfo(1, 1, failure_tolerance=-1, feature_level=3)
+    for at in range(96):
+        name, labels = f"h{at // 8}.{at % 8}", {"zone": "abc"[at // 32], "host": f"h{at // 8}"}
+        info.nodes.append(NodeInfo(2**61 + at, name, "", HOSTILE, "", at not in (3, 35), labels=labels))
+    for shard in range(1001):
+        nodes = [info.nodes[32 * zone + (shard + zone * (shard // 32)) % 32] for zone in range(3)]
+        up = [each.node for each in nodes if each.alive]
+        replicas = [ReplicaInfo(1, each.node, "voter", "follower" if each.alive else "unknown") for each in nodes]
+        info.shards.append(ShardInfo(shard, [], 1, up[0] if up[1:] else 0, 1, 1, 1, len(up) - 2, replicas, keys=90_000))
+    info.findings = [Finding("node_down", f"node {HOSTILE} does not answer")] * 500
+    wave = [None if 50 < age < 60 else 3 + math.sin(age / 7) for age in range(120)]
+    rate = "operations_per_second"
+    load = {
+        "window_seconds": 5,
+        "nodes": [{"node": str(each.node), rate: 9000, "cpu_cores": 0.4} for each in info.nodes if each.alive],
+        "shards": [{"shard": at, "requests_per_second": 9000 if at == 777 else at**3 % 997} for at in range(1001)],
+        "hot_keys": [{"key": key, "namespace": "n" * 63, "shard": 777, rate: 4000} for key in (HOSTILE, "k" * 400)],
+        "history": {rate: [850_000] * 120, "get_p99_ms": wave},
+    }
+    op = {"id": 1, "what": HOSTILE, "state": "running", "by": "planner", "done": 9, "total": 31, "filed_ms": 1}
+    return {"cluster": cluster_document(info), "load": load, "ops": {"ops": [op] * 256}, "events": {"events": []}}
+
+
+@contextmanager
+def served(directory: Path, documents: dict[str, object]) -> Iterator[str]:
+    """The page over fixed documents, below a path as behind a proxy, and without the policy that would hide a careless script."""
+    api = shutil.copytree(CONSOLE, directory / "cache") / "api" / "v1"
+    api.mkdir(parents=True)
+    for name, document in documents.items():
+        (api / name).write_text(json.dumps(document))
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=directory)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/cache/"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(1360, "dark"), (400, "light")])
+def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width: int, scheme: str) -> None:
+    """The leaderless and the busiest shard come first; any other is a click away."""
+    with served(tmp_path, large_cluster()) as url:
+        browser.open(url, width=width, scheme=scheme)
+        browser.wait_for("#findings", "497 more")
+        browser.photograph(f"large-{scheme}")
+        assert (1001, 96) == (len(browser.texts("#map button")), len(browser.texts(".node")))
+        assert ["3", "777"] == browser.texts("#shards td:first-child")[:2]
+        assert browser.run(FITS)
+        browser.click("#shard-500")
+        assert "500" == browser.texts("#shards td")[0]
+        browser.click(f"#node-{2**61 + 1}")
+        assert [str(shard) for shard in range(1, 1001, 32)] == browser.texts("#map button:not(.elsewhere)")
+        assert ([], []) == (browser.texts("main img"), browser.errors())
+
+
+def test_a_page_that_takes_names_for_markup_is_noticed(browser: Browser, tmp_path: Path) -> None:
+    """The canary of the tests above."""
+    with served(tmp_path, {"load": large_cluster()["load"]}) as url:
+        script = tmp_path / "cache" / "console.js"
+        careless = 'Object.assign(html("code"), { innerHTML: key })'
+        script.write_text(script.read_text().replace('html("code", { title: key }, key)', careless))
+        browser.open(url)
+        browser.wait_for("#keys", "kkk")
+        assert [""] == browser.texts("main img")
+
+
+def test_the_wheel_has_the_page(tmp_path: Path) -> None:
+    """All of its files."""
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=TOP, check=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        assert {str(path.relative_to(TOP)) for path in CONSOLE.glob("*.*")} <= set(wheel.namelist())
