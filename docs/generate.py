@@ -3,7 +3,9 @@
 Python reference          signatures and docstrings of what `raftcache` exports
 gRPC and admin reference  comments of the .proto files
 metrics and events        their tables in `raftcache/telemetry/names.py`
+alerts and dashboard      the same tables, by `deploy/monitoring/`
 figures                   one committed benchmark run (`benchmarks/published.py`)
+table of faults           the committed campaigns (`jepsen-style/results/`)
 """
 
 import ast
@@ -18,10 +20,13 @@ from types import FunctionType
 
 TOP = Path(__file__).resolve().parents[1]
 # Run as a program this directory is on the path, and not the repository with `benchmarks` and `raftcache`.
-sys.path.insert(0, str(TOP))
+sys.path[:0] = [str(TOP), str(TOP / "jepsen-style")]
 
 import raftcache  # noqa: E402
 from benchmarks import published  # noqa: E402
+from deploy.monitoring.alerts import ALERTS, rules  # noqa: E402
+from deploy.monitoring.dashboard import dashboard  # noqa: E402
+from faults.campaigns import results  # noqa: E402
 from raftcache.errors import RaftCacheError  # noqa: E402
 from raftcache.telemetry.names import EVENTS, METRICS  # noqa: E402
 
@@ -44,7 +49,11 @@ def pages() -> dict[Path, str]:
             "Admin API reference", {"raftcache/admin/v1/admin.proto": "Calls"}
         ),
         TOP / "docs/operating/metrics-and-events.md": metrics_and_events(),
+        TOP / "docs/operating/alerts.md": alerts(),
+        TOP / "deploy/monitoring/alerts.yaml": rules(),
+        TOP / "deploy/monitoring/dashboard.json": dashboard(),
         **published.pages(),
+        **results.pages(),
     }
 
 
@@ -216,6 +225,15 @@ def metrics_and_events() -> str:
             table(("event", "level", "meaning"), events),
         )
     )
+
+
+def alerts() -> str:
+    """The table of alerts, each with a link to its page."""
+    rows = [
+        (f"[Raftcache{each.name}]({each.page})", each.severity, f"{each.minutes} min", each.summary) for each in ALERTS
+    ]
+    head = "# Alerts\n\nEach links to the page that says what to do. How to load them: [Monitoring](monitoring.md).\n\n"
+    return head + table(("alert", "severity", "after", "meaning"), rows)
 
 
 if __name__ == "__main__":
