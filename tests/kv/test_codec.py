@@ -3,7 +3,7 @@
 import struct
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftcache import errors
@@ -22,6 +22,7 @@ from raftcache.kv.codec import (
     encode_result,
     run_of,
 )
+from raftcache.kv.limits import INTEGER_MAX
 from raftcache.kv.operations import (
     Command,
     CompareAndSwap,
@@ -40,16 +41,23 @@ from raftcache.kv.operations import (
 )
 from raftcache.kv.slots import slot_of
 from tests.kv.shard import commands_in
-from tests.kv.strategies import COMMANDS, OPERATIONS, RESULTS, U64
+from tests.kv.strategies import COMMANDS, OPERATIONS, RESULTS
 
 ENTRY = KeyEntry(b"k", b"v", 2, Revision(3), Revision(5))
 
 
-@given(st.lists(COMMANDS, max_size=6), U64)
+@given(st.lists(COMMANDS, max_size=6), st.integers(0, INTEGER_MAX))
+@example([], INTEGER_MAX)
 def test_a_batch_survives_its_bytes(commands: list[Command], proposed_ms: int) -> None:
     """Decoding gives back the commands, their slots and stamps, and the time."""
     data = encode_batch(commands, proposed_ms=proposed_ms)
     assert (proposed_ms, commands) == (decode_batch(data)[0], commands_in(data))
+
+
+def test_a_time_that_leaves_no_room_for_a_ttl_is_refused() -> None:
+    """The first one past the limit."""
+    with pytest.raises(MalformedBytes, match="no room for a TTL"):
+        decode_batch(encode_batch([], proposed_ms=INTEGER_MAX + 1))
 
 
 def test_neighbours_of_one_session_survive_their_bytes() -> None:
