@@ -16,10 +16,15 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
 settings.register_profile("long", settings.get_profile("default"), max_examples=5_000, derandomize=False)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
+if settings().derandomize:
+    # Hypothesis mixes in the constants of whichever modules are imported by then. So the cases would depend on the tests that
+    # ran before in the same worker, and would change with every edit of the product. No setting turns that off.
+    providers._get_local_constants = lambda: providers._local_constants
 
 TOP = Path(__file__).parents[1]
 STARTS_PROCESSES = (

@@ -7,11 +7,15 @@ needed fails the test as well, so that it is taken out.
 import ast
 import re
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from raftcache.version import VERSION
 
@@ -310,6 +314,27 @@ def test_no_test_sleeps_for_a_fixed_time() -> None:
             ):
                 sleepers.append(f"{path.relative_to(TOP).as_posix()}:{node.lineno}")
     assert [] == sleepers
+
+
+@pytest.mark.skipif(not settings().derandomize, reason="this profile searches for new cases")
+def test_random_cases_do_not_depend_on_what_is_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test that passes alone also passes after others, in either worker."""
+    cases: list[int] = []
+
+    @given(st.integers())
+    @settings(max_examples=300)
+    def collect(case: int) -> None:
+        cases.append(case)
+
+    collect()
+    before = cases.copy()
+    cases.clear()
+    module = ModuleType("many_constants")
+    module.__file__ = str(tmp_path / "many_constants.py")
+    Path(module.__file__).write_text(f"NUMBERS = {list(range(1_000, 2_000))}")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    collect()
+    assert before == cases
 
 
 def test_every_suppression_is_of_something_by_name() -> None:
