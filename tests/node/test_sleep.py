@@ -1,6 +1,7 @@
 """Idle groups sleep, and keep every promise of groups that are awake."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -9,7 +10,7 @@ from raftcache.ids import ShardId
 from raftcache.kv.operations import GetResult, Put, WriteResult
 from raftcache.node.api import Consistency
 from raftcache.node.kinds import KIND_PULSE
-from raftcache.node.pulses import DIGEST_BYTES
+from raftcache.node.pulses import DIGEST_BYTES, SentRoll
 from raftcache.node.settings import MS
 from raftcache.raft.progress import ProgressState
 from tests.node.nodes import SETTINGS, SHARD, Node, Nodes
@@ -275,3 +276,60 @@ def test_a_broken_connection_leaves_no_follower_probed() -> None:
     leader.engine.on_disconnected(follower.node)
     fall_asleep(nodes)
     assert ProgressState.REPLICATE is leader.replica().raft.progress[follower.replica().replica_id].state
+
+
+def refuses_pulse(follower: Node, leader: Node, *, sender: Node) -> bool:
+    """The pulse names the group as its leader has it now."""
+    roll, answers = SentRoll(), []
+    roll.add(follower.replica().replica_id, leader.replica())
+    follower.engine.sleep.on_pulse(sender.node, roll.pulse(), answers.append)
+    return [leader.replica()] == roll.on_answer(answers[0])
+
+
+def test_only_the_leaders_node_vouches_for_a_group() -> None:
+    """The right term and index are not enough."""
+    _, leader, (follower, other) = sleeping()
+    assert not refuses_pulse(follower, leader, sender=leader)
+    assert refuses_pulse(follower, leader, sender=other)
+
+
+def test_a_sleeper_refuses_a_pulse_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has missed a write, and would pass its state off as fresh."""
+    nodes, leader, (deaf, _) = sleeping()
+    monkeypatch.setattr(deaf, "take", lambda *_: None)
+    nodes.put(leader, b"k")
+    assert deaf.replica().asleep
+    assert refuses_pulse(deaf, leader, sender=leader)
+
+
+def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
+    """It has restarted, and cannot read a digest alone."""
+    _, leader, (follower, _) = sleeping()
+    roll = SentRoll()
+    roll.add(follower.replica().replica_id, leader.replica())
+    whole = roll.pulse()
+    roll.on_answer(whole[:DIGEST_BYTES])
+    assert whole[:DIGEST_BYTES] == roll.pulse()
+    roll.on_answer(b"")
+    assert whole == roll.pulse()
+
+
+def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
+    """Only heartbeats notice its return."""
+    nodes, leader, (follower, _) = sleeping()
+    stopped(nodes, follower)
+    nodes.tick(3 * TIMEOUT_TICKS)
+    nodes.hold_calls = lambda call: call.kind == KIND_PULSE
+    nodes.tick(TIMEOUT_TICKS)
+    assert (False, []) == (leader.replica().asleep, nodes.held)
+
+
+def test_a_leader_wakes_when_the_directory_changes_its_shard() -> None:
+    """In the next tick, here for another preferred leader."""
+    nodes, leader, _ = sleeping()
+    shard = leader.engine.directory.shards[SHARD]
+    changed = replace(shard, replicas=shard.replicas[::-1])
+    leader.engine.shared_directory.update(lambda directory: directory.with_shard(changed), lambda _: None)
+    nodes.run()
+    nodes.tick()
+    assert not leader.replica().asleep
