@@ -256,3 +256,49 @@ def test_stuck_moves_leave_one_slot_to_healing(healing: list[Goal]) -> None:
     assert 1 == len(receivers(step(stuck)))
     assert 2 == len(receivers(step(step(stuck, B), B)))
     assert 1 == len(receivers(step(with_setting(stuck, "ops.moves-max", "0"), B)))
+
+
+def test_an_op_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
+    """The operator would be told that the node leaves, and it would stay."""
+    directory = file(with_cancel(step(file(cluster(), Decommission((A,)))), 1, 3), Decommission((A,)))
+    assert ["cancelling", "queued"] == [op.state for op in directory.open_ops()]
+    assert NodeState.LEAVING is directory.nodes[A].state
+
+
+def test_a_restore_that_is_loaded_refuses_a_cancel() -> None:
+    """Some shards may have left their restore."""
+    with pytest.raises(PreconditionFailed, match="last step"):
+        with_cancel(file(cluster(), Restoration(7, 8, Stage.LOADED)), 1, 2)
+
+
+def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
+    """Its source is that replica. After an addition the host would have two."""
+    directory = file(cluster(), Label((A, D), {"host": "h"}))
+    assert [D] == receivers(step(file(directory, MOVE)))
+    with pytest.raises(PreconditionFailed, match="host h has a replica"):
+        file(directory, Replicas(ONE, "add", D))
+
+
+def test_a_drained_node_is_no_room_for_a_decommission() -> None:
+    """It gets no replicas, so the op would never end."""
+    with pytest.raises(PreconditionFailed, match="too few hosts"):
+        file(cluster(empty=1), Drain((D,)), Decommission((A,)))
+
+
+def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
+    """The replica would be copied twice."""
+    directory = step(file(step(file(cluster(), MOVE)), Decommission((D,))))
+    assert ("cancelling", "node n4 is leaving") == (directory.ops[1].state, directory.ops[1].note)
+
+
+def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
+    """Another node takes it."""
+    directory = step(file(cluster(), Label((B, D), {"host": "h"}), Replace(A, D)))
+    assert [E, E, E] == receivers(directory)
+
+
+def test_a_queued_op_waits_for_a_repair_of_its_shard() -> None:
+    """The repair began after the op was filed, and is no reason to fail."""
+    directory = step(with_replica_change(file(cluster(), MOVE), ONE, action="add", node=E))
+    assert ("queued", "op 2 to finish with shard 1") == (directory.ops[1].state, directory.ops[1].note)
+    assert [D] == receivers(step(carried_out(directory)))

@@ -12,7 +12,9 @@ from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unav
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.operations.restore import SavedKey
 from raftcache.node.administration import Administrator
+from raftcache.node.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
 from raftcache.node.op_filing import with_cancel
+from raftcache.node.op_queue import GONE_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
 from raftcache.node.ops import STALLED_MS, Decommission, Drain, Goal, Label, Op, Origin, Replicas, Undrain
 from tests.node.nodes import CATALOG, SHARD, Node, Nodes, administer, join, voters
 from tests.simulation.zoo import broken
@@ -292,3 +294,42 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
     assert "done" == ended(nodes).state
     with pytest.raises(PreconditionFailed, match="meanwhile"):
         transforms[-1](asked.engine.directory)
+
+
+def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
+    """The node leads nothing, and would still accept a leadership."""
+    nodes = cluster()
+    nodes.hold_calls = lambda call: (
+        call.kind in (KIND_DIRECTORY, KIND_DIRECTORY_PUSH) and SPARE in (call.origin.node, call.target)
+    )
+    file(nodes, Drain((SPARE,)))
+    nodes.tick(10)
+    assert nodes[ASKED].engine.directory.open_ops()
+    nodes.hold_calls = lambda _: False
+    assert "done" == ended(nodes).state
+
+
+def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
+    """It may still lead. An earlier absence does not count."""
+    nodes = cluster()
+    silent_ticks = SILENT_ELECTIONS * nodes.settings.election_timeout_ticks
+    nodes.isolate(nodes[SPARE])
+    nodes.tick(silent_ticks)
+    nodes.heal()
+    nodes.tick(STEP_EVERY_TICKS)
+    nodes.isolate(nodes[SPARE])
+    file(nodes, Drain((SPARE,)))
+    nodes.tick(silent_ticks // 2)
+    assert nodes[ASKED].engine.directory.open_ops()
+    assert "done" == ended(nodes).state
+
+
+def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
+    """Its shard could get no other change."""
+    nodes = cluster()
+    nodes[SPARE].disk_free = 0
+    nodes.tick(22)
+    file(nodes, MOVE)
+    nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
+    assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
+    assert "node n4 is down or full" == ended(nodes).note
