@@ -6,13 +6,15 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.ids import NodeId
 from raftcache.node import planner, scales
-from raftcache.node.picture import Cancel, Decision, Hold, Lead, Move
+from raftcache.node.load_reports import Led, LoadReport
+from raftcache.node.picture import Cancel, Decision, Health, Hold, Lead, Move, NodeView, Picture, ShardView
 from raftcache.node.placement import Site
-from raftcache.node.planner import HEALS_MAX, plan
+from raftcache.node.planner import COPIES, HEALS_MAX, plan
 from raftcache.node.settings import MIB
 from raftcache.node.survey import Survey
-from tests.node.paper_cluster import PaperCluster, in_three_zones
+from tests.node.paper_cluster import DISK_BYTES, SETTINGS, PaperCluster, in_three_zones
 
 sizes = pytest.mark.parametrize(("nodes", "shards"), [(12, 60), pytest.param(100, 1_000, marks=pytest.mark.long)])
 
@@ -250,3 +252,51 @@ def test_silent_nodes_without_replicas_do_not_stop_healing() -> None:
     cluster.grow(2)
     cluster.down = {0, 4, 5}
     assert moves(cluster.run(7))
+
+
+def decided_for(*shards: ShardView, first: Health, room_bytes: int = DISK_BYTES) -> list[Decision]:
+    """Among six nodes, of which all but the `first` are steady."""
+    nodes = {NodeId(n): NodeView(f"n{n}", Site(), Health.STEADY if n else first, room_bytes) for n in range(6)}
+    return [each for each in plan(Picture(SETTINGS, nodes, list(shards))) if each is not None]
+
+
+def test_half_of_the_voters_are_too_few_to_heal() -> None:
+    """The move could not commit."""
+    [hold] = decided_for(ShardView(1, voters=(1, 2, 3, 0), heard=(1, 2)), first=Health.DEAD)
+    assert "no majority" in hold.reason
+
+
+def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
+    """Only the catalog comes before it."""
+    shards = [ShardView(n, (1, 2, 3, 4, 0), heard) for n, heard in enumerate([(1, 2, 3, 4), (1, 2, 3, 4), (1, 2, 3)])]
+    assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=Health.DEAD))]
+
+
+def test_one_plan_does_not_promise_the_same_room_twice() -> None:
+    """The only target is a byte short of room for both replicas with their checkpoints."""
+    shards = [ShardView(n, (1, 2, 3, 4, 0), heard=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
+    decided = decided_for(*shards, first=Health.DEAD, room_bytes=2 * COPIES * MIB - 1)
+    assert [Move, Hold] == [type(each) for each in decided]
+
+
+@pytest.mark.parametrize(("heard", "moved"), [((0, 1, 2), True), ((0, 1), False)])
+def test_balance_leaves_a_shard_whose_leader_misses_a_voter(heard: tuple[NodeId, ...], moved: bool) -> None:
+    """Although that voter's node answers the planner."""
+    shards = [ShardView(n, (0, 1, 2), heard) for n in range(1, 7)]
+    assert moved == bool(moves(decided_for(*shards, first=Health.STEADY)))
+
+
+@pytest.mark.parametrize("heir", [1, 2])
+def test_a_leadership_goes_to_a_voter_that_the_leader_hears(heir: NodeId) -> None:
+    """No other could take it."""
+    [lead] = decided_for(ShardView(1, voters=(0, 1, 2), heard=(0, heir)), first=Health.LAGGING)
+    assert (Lead, heir) == (type(lead), lead.target)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_the_report_of_a_deposed_leader_is_ignored(order: tuple[NodeId, ...]) -> None:
+    """It would say that the voters of the new leader are lost."""
+    led = [Led(1, 1, 0, 0, heard=[0]), Led(1, 2, 0, 0, heard=[1, 2])]
+    survey = Survey()
+    survey.take({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
+    assert [1, 2] == survey.shards[1].led.heard

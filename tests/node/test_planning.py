@@ -172,3 +172,42 @@ def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     nodes[3].crash()
     administer(nodes, nodes[1].administration.ops.file(Replace(nodes[3].node, nodes[4].node)))
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)), "healing")
+
+
+def test_a_leader_that_is_elected_again_watches_anew() -> None:
+    """Also if no tick fell between its two terms."""
+    nodes = cluster("heal.after 4s", "balance off")
+    nodes[3].crash()
+    nodes.tick(35)
+    for leader in (nodes[2], nodes[1]):
+        nodes.make_leader(leader, CATALOG)
+    nodes.tick(35)
+    assert [] == planned(nodes)
+    nodes.until(lambda: bool(planned(nodes)), "healing")
+
+
+def test_the_round_of_a_deposed_leader_files_nothing() -> None:
+    """Its last answers come after the hand-over."""
+    nodes = cluster("heal.after 1s", "heal off", "balance off")
+    nodes[3].crash()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
+    nodes.hold_calls = lambda call: call.kind == KIND_LOAD
+    nodes.until(lambda: bool(nodes.held), "a round")
+    configure(nodes, "heal on")
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.tick()
+    for call in nodes.held:
+        nodes.let_go(call)
+    nodes.run()
+    assert [] == planned(nodes)
+
+
+def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
+    """However long that op stands still."""
+    nodes = cluster("ops.moves-max 0", shards=3)
+    change(nodes, nodes[1], "move", nodes[1], nodes[4])
+    configure(nodes, "balance.after 1s")
+    nodes.tick(60)
+    assert [] == planned(nodes)
+    configure(nodes, "ops.moves-max 1")
+    nodes.until(lambda: bool(planned(nodes)), "balance")
