@@ -76,6 +76,30 @@ def test_host_keeps_its_turn() -> None:
     assert Restart("n2") == steps[0] == steps[2]
 
 
+def test_voter_that_is_leaving_still_counts() -> None:
+    """Its shard needs it until the change has committed."""
+    cluster = upgraded(1)
+    cluster.shards[1].replicas[1].membership, cluster.shards[1].failure_tolerance = "leaving", 0
+    step = Rotation(upgraded(1), VERSION).step(cluster)
+    assert isinstance(step, Wait)
+    assert "no majority without n2" in step.reason
+
+
+def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
+    """The upgrade is not over."""
+    rotation = Rotation(upgraded(3), VERSION)
+    assert [Wait("n3 is catching up"), Restart("n3")] == [rotation.step(upgraded(2)) for _ in range(2)]
+
+
+def test_silence_out_of_turn_is_no_restart() -> None:
+    """Of a node that does not say when it started: it may only have been cut off."""
+    rotation, silent = Rotation(small_cluster(), ""), small_cluster()
+    assert Restart("n1") == rotation.step(small_cluster())
+    silent.nodes[0].alive = silent.nodes[2].alive = False
+    rotation.step(silent)
+    assert ["n2", "n3"] == rotation.pending()
+
+
 def test_host_has_restarted_when_all_its_nodes_have() -> None:
     """Silence is no restart, of a node that says when it started."""
 

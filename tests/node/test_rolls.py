@@ -55,6 +55,14 @@ def test_another_release_supersedes_a_paused_roll(begun: Directory) -> None:
     assert [("upgrade to 0.3.1", 0)] == [(op.what, op.done) for op in after.open_ops()]
 
 
+def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: Directory) -> None:
+    """Its progress is what the nodes say now."""
+    upgrade = Roll("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
+    directory = record(record(begun, FIRST, finished=True), upgrade)
+    [op] = record(directory, replace(upgrade, done=(NodeId(2),))).open_ops()
+    assert (NodeId(2),) == op.goal.done
+
+
 def test_cancel_stops_the_command(begun: Directory) -> None:
     """Unless it has nothing left to do."""
     cancelled = with_cancel(begun, min(begun.ops), 2)
