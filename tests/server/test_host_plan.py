@@ -69,6 +69,13 @@ def test_a_member_is_never_left_out(tmp_path: Path) -> None:
         planned(tmp_path, 2)
 
 
+def test_a_host_label_is_kept(tmp_path: Path) -> None:
+    """Two supervisors on one machine have two names, and must not hold two replicas of a shard."""
+    flags = {"node.processes": 2, "node.data_dir": str(tmp_path), "node.name": "h", "node.host": "machine"}
+    host = plan_host(load(flags=flags), cores=8, memory_bytes=64 * GIB)
+    assert ["machine"] * 2 == [seat.config().node.host for seat in seats(host)]
+
+
 def test_a_log_without_identity_counts_as_a_member(tmp_path: Path) -> None:
     """Damage must not make a node vanish in silence."""
     (tmp_path / "nodes/2/log").mkdir(parents=True)

@@ -29,16 +29,24 @@ async def stall():
 
 asyncio.run(stall())
 """
-ONE_HANGS = """
-import asyncio, signal, sys
+SUPERVISES = """
+import asyncio, os, signal, sys
 from raftcache.config.settings import Config, Listen, Node
 from raftcache.server import supervisor
 
-supervisor.STALL_SECONDS = 0.1
-config = Config(node=Node(name="h", processes=2, data_dir=sys.argv[1]), listen=Listen(admin=f"127.0.0.1:{sys.argv[2]}"))
-node = ["/bin/sh", "-c", "[ $0 = 2 ] && echo raftcache.ready; exec cat"]
-asyncio.run(supervisor.Supervisor(config, node, lambda _: signal.raise_signal(signal.SIGTERM)).run())
+data_dir, port, prelude, script = sys.argv[1:]
+exec(prelude)
+config = Config(node=Node(name="h", processes=2, data_dir=data_dir), listen=Listen(admin=f"127.0.0.1:{port}"))
+host = supervisor.Supervisor(config, ["/bin/sh", "-c", script], lambda _: signal.raise_signal(signal.SIGTERM))
+print("clean" if asyncio.run(host.run()) else "failed", end="")
 """
+SERVES = "echo raftcache.ready; exec cat"
+
+
+def supervise(data: Path, script: str, *, prelude: str = "") -> subprocess.CompletedProcess[str]:
+    """Runs a host whose two nodes are a shell `script`, and stops it when it is ready. Its process first runs `prelude`."""
+    command = [sys.executable, "-c", SUPERVISES, str(data), str(free_port()), prelude, script]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
 
 
 def test_pauses_double_up_to_a_limit_until_a_node_is_steady() -> None:
@@ -111,6 +119,21 @@ async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
 
 def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Path) -> None:
     """The host reports that it is ready with the other one."""
-    command = [sys.executable, "-c", ONE_HANGS, str(tmp_path), str(free_port())]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    done = supervise(tmp_path, f"[ $0 = 2 ] && {SERVES}", prelude="supervisor.STALL_SECONDS = 0.1")
     assert "host_started" in done.stderr
+
+
+def test_a_host_whose_nodes_end_before_they_listen_has_failed(tmp_path: Path) -> None:
+    """Whatever their exit code."""
+    assert "failed" == supervise(tmp_path, "exit 0").stdout
+
+
+def test_a_node_that_ignores_the_stop_is_killed(tmp_path: Path) -> None:
+    """And the host does not call that a clean stop."""
+    assert "failed" == supervise(tmp_path, f"trap '' TERM; {SERVES}", prelude="supervisor.STOP_SECONDS = 0").stdout
+
+
+def test_all_children_that_have_ended_are_collected_at_one_signal(tmp_path: Path) -> None:
+    """Here an unknown child has ended before the nodes. The kernel also merges the signals of children that end together."""
+    zombie = "os.waitid(os.P_PID, os.posix_spawn('/bin/sh', ['sh', '-c', ''], {}), os.WEXITED | os.WNOWAIT)"
+    assert "clean" == supervise(tmp_path, SERVES, prelude=zombie).stdout
