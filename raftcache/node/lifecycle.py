@@ -110,12 +110,20 @@ class Lifecycle:
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
     def leaderless(self) -> list[ShardId]:
-        """The shards whose replica on this node knows no leader. A replica that has left its group does not count."""
+        """The shards whose replica on this node knows no leader. A replica that is coming or leaving does not count."""
         return [
             replica.shard
             for replica in self._places.replicas.values()
-            if replica.raft.leader == NO_REPLICA and replica.replica_id not in self._departures.staying
+            if replica.raft.leader == NO_REPLICA
+            and replica.replica_id not in self._departures.staying
+            and not self._is_coming(replica)
         ]
+
+    def _is_coming(self, replica: Replica) -> bool:
+        """Whether it is being filled, and has no vote yet."""
+        listed = self._places.directory.shards.get(replica.shard)
+        votes = replica.replica_id in replica.raft.configuration.voters
+        return not votes and listed is not None and listed.receiver() == self._places.node
 
     def catching_up(self) -> list[ShardId]:
         """The shards whose voter on this node follows a leader, and has not been level with one since it was opened."""

@@ -16,6 +16,7 @@ from raftcache.node.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
 from raftcache.node.op_filing import with_cancel
 from raftcache.node.op_queue import GONE_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
 from raftcache.node.ops import STALLED_MS, Decommission, Drain, Goal, Label, Op, Origin, Replicas, Undrain
+from raftcache.server.readiness import checks
 from tests.node.nodes import CATALOG, SHARD, Node, Nodes, administer, join, voters
 from tests.simulation.zoo import broken
 
@@ -333,3 +334,18 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
     assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
     assert "node n4 is down or full" == ended(nodes).note
+
+
+def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
+    """The empty replica knows no leader at first. A load balancer would drop the whole host for that."""
+    nodes = cluster()
+    spare = nodes[SPARE]
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.cut(nodes[FIRST], spare)
+    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    nodes.until(lambda: bool(spare.engine.replicas), "the empty replica")
+    nodes.heal()
+    for _ in range(20):
+        assert [] == [check.name for check in checks(spare.host, draining=False) if not check.ok]
+        nodes.tick()
+    assert {1, 2, 4} == voters(spare)
