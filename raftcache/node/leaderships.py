@@ -21,7 +21,7 @@ from raftcache.node.agenda import Agenda
 from raftcache.node.directory import DirectoryShard, NodeState
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.kinds import KIND_WILLING
-from raftcache.node.log_delay import SLOW_NS, goes_home, leaves, outpaces
+from raftcache.node.log_delay import SLOW_NS, STUCK_NS, goes_home, leaves, outpaces
 from raftcache.node.node_log import NodeLog
 from raftcache.node.places import TEND_EVERY_TICKS, Places
 from raftcache.node.replica import Replica
@@ -82,6 +82,11 @@ class Leaderships:
         """The nodes that refuse writes, as they said last."""
         others = {node for node, there in self._majorities.told.items() if not there.has_room}
         return others | {self._places.node} if self._room.refusing else others
+
+    def stuck_nodes(self) -> set[NodeId]:
+        """The nodes whose disks are stuck, as they said last."""
+        others = {node for node, there in self._majorities.told.items() if there.delays.now_ns >= STUCK_NS}
+        return others | {self._places.node} if self._delay.now_ns() >= STUCK_NS else others
 
     def _drained_node(self, node: NodeId | None) -> bool:
         listed = self._places.directory.nodes

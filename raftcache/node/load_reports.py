@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.leaderships import Leaderships
-from raftcache.node.log_delay import LogDelay
+from raftcache.node.log_delay import STUCK_NS, LogDelay
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
@@ -37,7 +37,7 @@ class LoadReport:
     room_bytes: int
     """Free disk space beyond twice `storage.disk_free_bytes_min`."""
     welcome: bool
-    """It takes writes, and is not about to stop."""
+    """It takes writes, its disk is not stuck, and it is not about to stop."""
     slow_disk: bool
     led: list[Led]
 
@@ -78,7 +78,7 @@ class LoadReporter:
             "at_ms": surroundings.clock.monotonic_ns() // MS,
             "lost_ms": self._lost_ns // MS,
             "room_bytes": surroundings.disk_free() - 2 * surroundings.settings.disk_free_bytes_min,
-            "welcome": self._leaderships.welcome,
+            "welcome": self._leaderships.welcome and self._delay.now_ns() < STUCK_NS,
             "slow_disk": self._delay.slow(),
             "led": [self._led(replica) for replica in self._places.replicas.values() if replica.leads],
         }

@@ -23,6 +23,8 @@ from raftcache.node.settings import MS
 
 SLOW_NS = 100 * MS
 """One tick. A shorter delay never counts as slow: a sync beside a checkpoint may take as long on a sound disk."""
+STUCK_NS = 5_000 * MS
+"""A log that takes this long is a problem, however slow the other nodes' disks are. Its node gets no new replicas."""
 FAR = 4
 """A leadership leaves for a log that is at least four times as fast. It returns to one whose worst delay is at most twice that of
 the log here. Between the two it stays."""

@@ -26,7 +26,7 @@ from raftcache.node.surroundings import Surroundings
 STEP_EVERY_TICKS: Final = 2
 """As often as shards' leaders take theirs."""
 GONE_NS: Final = 60_000 * MS
-"""A move to a node that is away or full for this long is given up. A restart takes less."""
+"""A move to a node that is away, full or stuck for this long is given up. A restart takes less."""
 SILENT_ELECTIONS: Final = 3
 """A node that is away for so many election timeouts counts as leading nothing."""
 ASK_TIMEOUT_NS: Final = 1_000 * MS
@@ -48,7 +48,8 @@ class OpQueue:
         self._reported = places.directory
         """The events of its ops are in the log of the node that led then."""
         self._away_since_ns: dict[NodeId, int] = {}
-        self._full_since_ns: dict[NodeId, int] = {}
+        self._unable_since_ns: dict[NodeId, int] = {}
+        """Of nodes that are full or stuck."""
         self._leading: dict[tuple[int, NodeId], int] = {}
         """See `Facts.leading`."""
         self._at_rest: tuple[int, Facts] | None = None
@@ -61,7 +62,7 @@ class OpQueue:
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
         before, self._reported = self._reported, directory
         if catalog is None or not catalog.leads or directory.feature_level < OPS:
-            self._away_since_ns, self._full_since_ns, self._leading = {}, {}, {}
+            self._away_since_ns, self._unable_since_ns, self._leading = {}, {}, {}
             return
         if directory is not before:
             for op in directory.ops.values():
@@ -100,9 +101,9 @@ class OpQueue:
         self._away_since_ns = {
             node: self._away_since_ns.get(node, now_ns) for node in directory.nodes if node not in live
         }
-        full = self._leaderships.full_nodes()
-        self._full_since_ns = {node: self._full_since_ns.get(node, now_ns) for node in full}
-        unable = self._away_since_ns | self._full_since_ns
+        full, stuck = self._leaderships.full_nodes(), self._leaderships.stuck_nodes()
+        self._unable_since_ns = {node: self._unable_since_ns.get(node, now_ns) for node in full | stuck}
+        unable = self._away_since_ns | self._unable_since_ns
         gone = {node for node, since_ns in unable.items() if now_ns - since_ns >= GONE_NS}
         draining = [
             (op.id, node) for op in directory.open_ops() if isinstance(op.goal, Drain) for node in op.goal.nodes
@@ -110,7 +111,7 @@ class OpQueue:
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
         for op_id, node in draining:
             self._count_leaderships(op_id, node, now_ns)
-        return Facts(0, live, gone, dict(self._leading), full)
+        return Facts(0, live, gone, dict(self._leading), full, stuck)
 
     def _count_leaderships(self, op_id: int, node: NodeId, now_ns: int) -> None:
         settings, question = self._surroundings.settings, _NUMBER.pack(op_id)

@@ -2,7 +2,8 @@
 
 Rules of this file:
 - nothing is remembered between two steps, so the catalog's next leader goes on where the last one stood;
-- at most `ops.moves-max` replicas are filled at once. A change that waits for a dead or full node does not count: it would block healing;
+- at most `ops.moves-max` replicas are filled at once. A change that waits for a dead, full or stuck node does not count: it would block
+  healing;
 - one replica may always move off a dead node, unless the limit is 0: the other moves may be stuck for a reason that is not seen here;
 - single changes go first, because healing is made of them; then nodes that are down, then the others, the oldest op first;
 - a change begins only if its shard has a live majority and its receiver is live. Voters only *move* off a leaving node, so no
@@ -32,11 +33,13 @@ class Facts:
     now_ms: int
     live: set[NodeId]
     gone: set[NodeId] = field(default_factory=set)
-    """Nodes that have been away or full for so long that moves to them are given up."""
+    """Nodes that have been away, full or stuck for so long that moves to them are given up."""
     leading: dict[tuple[int, NodeId], int] = field(default_factory=dict)
     """By drain and node: how many shards the node leads, counted after it has heard of that drain."""
     full: set[NodeId] = field(default_factory=set)
     """Nodes that refuse writes for lack of disk or memory."""
+    stuck: set[NodeId] = field(default_factory=set)
+    """Nodes that answer while their disks do not."""
 
 
 def advance(directory: Directory, facts: Facts) -> Directory:
@@ -83,7 +86,7 @@ def _without_hopeless(directory: Directory, shard: DirectoryShard, change: Repli
     if op is None or not isinstance(op.goal, Replicas):
         return with_change_cancelled(directory, shard)
     return with_cancel(
-        directory, op.id, facts.now_ms, f"node {receiver.name} {'is leaving' if leaves else 'is down or full'}"
+        directory, op.id, facts.now_ms, f"node {receiver.name} {'is leaving' if leaves else 'is down, full or stuck'}"
     )
 
 
@@ -102,7 +105,7 @@ class Steps:
         self._moves_left = directory.settings.ops_moves_max
         self._healing_slot_free = self._moves_left > 0
         self._sites = {node.node: node.site for node in directory.nodes.values()}
-        self._takers = [node for node in facts.live - facts.full if directory.is_active(node)]
+        self._takers = [node for node in facts.live - facts.full - facts.stuck if directory.is_active(node)]
         self._held: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
         """Found in one pass for all ops: a host that is replaced has an op per node."""
         for shard in directory.shards.values():
@@ -148,6 +151,8 @@ class Steps:
             return f"node {self.directory.short_name(receiver)} to answer"
         if receiver is not None and receiver in self._facts.full:
             return f"node {self.directory.short_name(receiver)} to have room"
+        if receiver is not None and receiver in self._facts.stuck:
+            return f"the disk of node {self.directory.short_name(receiver)} to answer"
         return ""
 
     # --- One replica ----------------------------------------------------------------------------------------------------
@@ -164,7 +169,7 @@ class Steps:
         if begun is self.directory:
             return op.ended(OpState.DONE, facts.now_ms)
         if receiver is not None and receiver in facts.gone:
-            return op.ended(OpState.FAILED, facts.now_ms, f"node {begun.short_name(receiver)} is down or full")
+            return op.ended(OpState.FAILED, facts.now_ms, f"node {begun.short_name(receiver)} is down, full or stuck")
         if obstacle := self._obstacle(shard, receiver):
             return replace(op, note=obstacle)
         if receiver is not None:

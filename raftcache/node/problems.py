@@ -10,13 +10,10 @@ from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
 from raftcache.node.api import ClusterInfo, ShardInfo
 from raftcache.node.directory import Directory, NodeState
 from raftcache.node.findings import NOTICES, PROBLEMS, Finding
-from raftcache.node.log_delay import leaves
+from raftcache.node.log_delay import STUCK_NS, leaves
 from raftcache.node.restoration import RESTORING, Restoration
 from raftcache.node.settings import MS
 from raftcache.telemetry.events import without_keys
-
-STUCK_MS = 5_000
-"""A write to the log that takes this long is a problem, however slow the other nodes' disks are."""
 
 Answers = dict[NodeId, dict[str, Any]]
 Reports = dict[ReplicaId, dict[str, Any]]
@@ -87,11 +84,11 @@ def _of_node(node: NodeId, name: str, answer: dict[str, Any]) -> Iterator[Findin
 
 
 def _slow_disks(directory: Directory, answers: Answers) -> Iterator[Finding]:
-    """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_MS`."""
+    """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_NS`."""
     delays = {node: answer["log_delay_ms"] for node, answer in answers.items() if "log_delay_ms" in answer}
     for node, (now_ms, _) in delays.items():
         best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
-        if now_ms >= STUCK_MS or leaves(here_ns=now_ms * MS, there_ns=best_ms * MS):
+        if now_ms * MS >= STUCK_NS or leaves(here_ns=now_ms * MS, there_ns=best_ms * MS):
             text = f"the disk of node {directory.name_of(node)} is slow: a write to its log takes {now_ms} ms now"
             yield Finding("disk_slow", text, node, since_ms=_since([answers[node]], "disk_slow"))
 

@@ -164,7 +164,7 @@ def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
     assert [D, D, D] == receivers(directory)
     directory = step(carried_out(step(directory, D, gone=True)), D, gone=True)
     assert [E, E, E] == receivers(directory)
-    assert ("cancelled", "node n4 is down or full") == (directory.ops[1].state, directory.ops[1].note)
+    assert ("cancelled", "node n4 is down, full or stuck") == (directory.ops[1].state, directory.ops[1].note)
 
 
 def test_a_queued_op_is_checked_again_when_it_begins() -> None:

@@ -8,16 +8,16 @@ from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import ShardId
 from raftcache.node.cluster_settings import DEFAULTS, changed_setting, encode_settings, settings_as_text
 from raftcache.node.kinds import KIND_LOAD
-from raftcache.node.ops import Op, Replace
+from raftcache.node.ops import Decommission, Op, Replace
 from raftcache.node.picture import Move
 from raftcache.node.planned import BY_PLANNER, with_steps
 from raftcache.node.settings import MS
 from tests.node.nodes import CATALOG, SHARD, Nodes, administer, change, join, replica_ids, settled, voters
 
 
-def cluster(*settings: str, shards: int = 1, spares: int = 1) -> Nodes:
+def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> Nodes:
     """Three nodes, of which the first leads the catalog, and empty ones."""
-    nodes = Nodes(3, shards=shards)
+    nodes = Nodes(3, shards=shards, **overrides)
     nodes.make_leader(nodes[1], CATALOG)
     for _ in range(spares):
         join(nodes, nodes.add(), nodes[1])
@@ -211,3 +211,16 @@ def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
     assert [] == planned(nodes)
     configure(nodes, "ops.moves-max 1")
     nodes.until(lambda: bool(planned(nodes)), "balance")
+
+
+@pytest.mark.parametrize("by_operator", [False, True])
+def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> None:
+    """It answers and has room, so healing and decommission would wait for it for ever."""
+    nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_ns=-1)
+    nodes[4].scheduler.hold = True
+    if by_operator:
+        administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    else:
+        nodes[3].crash()
+    nodes.until(lambda: 4 in replica_ids(nodes, CATALOG), "a move to the hanging disk")
+    nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)) == set(replica_ids(nodes, CATALOG)), "the moves", 900)
