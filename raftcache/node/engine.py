@@ -160,7 +160,7 @@ class Engine:
         self.reconciler = Reconciler(
             surroundings, self.places, self.agenda, self.lifecycle, self.leaderships, self.shared_directory
         )
-        self.op_queue = OpQueue(surroundings, self.places, self.leaderships, self.shared_directory)
+        self.op_queue = OpQueue(surroundings, self.places, self.leaderships, self.planning, self.shared_directory)
         self.successions = Successions(surroundings, self.places, self.shared_directory)
         self.watches = Watches(surroundings, self.places, self.agenda, self.router.submit)
         self.sleep = Sleep(surroundings, self.places, self.reconciler)

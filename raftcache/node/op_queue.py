@@ -19,6 +19,7 @@ from raftcache.node.leaderships import Leaderships
 from raftcache.node.op_steps import Facts, advance
 from raftcache.node.ops import Drain, Op
 from raftcache.node.places import Places
+from raftcache.node.planning import Planning
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import SharedDocument
 from raftcache.node.surroundings import Surroundings
@@ -38,12 +39,18 @@ class OpQueue:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
-        self, surroundings: Surroundings, places: Places, leaderships: Leaderships, directory: SharedDocument[Directory]
+        self,
+        surroundings: Surroundings,
+        places: Places,
+        leaderships: Leaderships,
+        planning: Planning,
+        directory: SharedDocument[Directory],
     ) -> None:
         self._surroundings = surroundings
         self._places = places
         self._directory = directory
         self._leaderships = leaderships
+        self._planning = planning
         self._ticks = 0
         self._reported = places.directory
         """The events of its ops are in the log of the node that led then."""
@@ -111,7 +118,7 @@ class OpQueue:
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
         for op_id, node in draining:
             self._count_leaderships(op_id, node, now_ns)
-        return Facts(0, live, gone, dict(self._leading), full, stuck)
+        return Facts(0, live, gone, dict(self._leading), full, stuck, self._planning.nearly_full_nodes())
 
     def _count_leaderships(self, op_id: int, node: NodeId, now_ns: int) -> None:
         settings, question = self._surroundings.settings, _NUMBER.pack(op_id)

@@ -40,6 +40,8 @@ class Facts:
     """Nodes that refuse writes for lack of disk or memory."""
     stuck: set[NodeId] = field(default_factory=set)
     """Nodes that answer while their disks do not."""
+    nearly_full: set[NodeId] = field(default_factory=set)
+    """Nodes that one more replica may fill. They get it only if no other node can."""
 
 
 def advance(directory: Directory, facts: Facts) -> Directory:
@@ -255,4 +257,7 @@ class Steps:
             if not unfit(self.directory, shard, receiver=heir, source=source):
                 return heir
         replicas = {node: len(self._held[node]) for node in self._takers}
-        return choose_node(self._sites, replicas, beside=[r.node for r in shard.replicas if r.node != source])
+        roomy = {node: count for node, count in replicas.items() if node not in self._facts.nearly_full}
+        beside = [r.node for r in shard.replicas if r.node != source]
+        target = choose_node(self._sites, roomy, beside=beside)
+        return target if target is not None else choose_node(self._sites, replicas, beside=beside)

@@ -16,6 +16,7 @@ from raftcache.node.directory import Directory, NodeState
 from raftcache.node.op_filing import BY_AN_OPERATOR, busy_shards, find_op, with_cancel, with_op
 from raftcache.node.ops import OPERATOR, OpState, Origin, Replace, Replicas
 from raftcache.node.picture import Cancel, Health, Lead, Move, NodeView, Picture, ShardView
+from raftcache.node.planner import COPIES, SPARE_BYTES
 from raftcache.node.survey import Survey, Watched
 
 BY_PLANNER: Final = "planner"
@@ -24,6 +25,12 @@ BY_PLANNER: Final = "planner"
 def draw_picture(directory: Directory, survey: Survey, *, now_ms: int, operated: bool) -> Picture:
     """`now_ms`: by the wall clock."""
     return Picture(directory.settings, _nodes(directory, survey), _shards(directory, survey, now_ms), operated)
+
+
+def nearly_full(survey: Survey) -> set[NodeId]:
+    """The nodes to which the planner would not move the largest shard."""
+    needed = COPIES * max([each.led.state_bytes for each in survey.shards.values()], default=0) + SPARE_BYTES
+    return {node for node, each in survey.nodes.items() if each.report is not None and each.report.room_bytes < needed}
 
 
 def _nodes(directory: Directory, survey: Survey) -> dict[NodeId, NodeView]:

@@ -23,7 +23,7 @@ from raftcache.node.load_reports import LoadReport, LoadReporter, read_report
 from raftcache.node.ops import Op
 from raftcache.node.picture import Cancel, Hold, Lead, Move
 from raftcache.node.places import Places
-from raftcache.node.planned import BY_PLANNER, draw_picture, with_steps
+from raftcache.node.planned import BY_PLANNER, draw_picture, nearly_full, with_steps
 from raftcache.node.planner import Steps, plan
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import SharedDocument
@@ -55,6 +55,7 @@ class Tenure:
     """The nodes, and the ops of others, at the last round."""
     quiet_ms: int = 0
     """Since those changed, or one of the ops was open."""
+    nearly_full: set[NodeId] = field(default_factory=set)
     holds: list[str] = field(default_factory=list)
 
 
@@ -85,6 +86,10 @@ class Planning:
     def notices(self) -> list[str]:
         """For `raftcache status`: what the planner should do, and cannot."""
         return [] if self._tenure is None else self._tenure.holds
+
+    def nearly_full_nodes(self) -> set[NodeId]:
+        """As of the last round. Empty before the first, and while the planner is off."""
+        return set() if self._tenure is None else self._tenure.nearly_full
 
     def close(self) -> None:
         """A round that is under way changes nothing any more."""
@@ -141,6 +146,7 @@ class Planning:
         tenure.quiet_ms = tenure.quiet_ms + round_.passed_ms if quiet else 0
         operated = tenure.quiet_ms < directory.settings.balance_after_ms
         picture = draw_picture(directory, tenure.survey, now_ms=self._surroundings.clock.wall_ms(), operated=operated)
+        tenure.nearly_full = nearly_full(tenure.survey)
         tenure.busy = any(shard.moving is not None for shard in picture.shards)
         self._surroundings.scheduler.call_soon(partial(self._think, round_, directory, plan(picture)))
 

@@ -224,3 +224,15 @@ def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> Non
         nodes[3].crash()
     nodes.until(lambda: 4 in replica_ids(nodes, CATALOG), "a move to the hanging disk")
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)) == set(replica_ids(nodes, CATALOG)), "the moves", 900)
+
+
+@pytest.mark.parametrize(("nearly_full", "taker"), [((4,), 5), ((4, 5), 4)])
+def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ...], taker: int) -> None:
+    """The planner empties such a node, so it is the one with the fewest replicas."""
+    nodes = cluster("balance off", "heal.after 1s", spares=2)
+    for node in nearly_full:
+        nodes[node].disk_free = nodes.settings.disk_free_bytes_min + 1
+    nodes.tick(10)
+    administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    nodes.until(lambda: 3 not in nodes[1].engine.directory.nodes, "the decommission")
+    assert {1, 2, taker} == set(replica_ids(nodes, CATALOG))
