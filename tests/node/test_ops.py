@@ -333,7 +333,7 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     file(nodes, MOVE)
     nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
     assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
-    assert "node n4 is down or full" == ended(nodes).note
+    assert "node n4 is down, full or stuck" == ended(nodes).note
 
 
 def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
