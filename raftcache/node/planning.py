@@ -3,7 +3,8 @@
     ask all nodes ──► `Survey` ──► picture ──► `plan`, in slices ──► ops and preferred leaders, in one write
 
 Rules of this file:
-- one round at a time. All that a round knows belongs to one term of the catalog, and a new leader begins with nothing;
+- one round at a time. All that a round knows belongs to one term of the catalog. A new leader knows only how long it has had no
+  connection to each node: without that, nothing would heal while leaders change more often than `heal.after`;
 - time is counted in ticks, which stand still while this process does;
 - requests are served between two slices of planning.
 """
@@ -15,7 +16,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import PLANNER
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId
 from raftcache.node.answers import unwrap
 from raftcache.node.directory import Directory
 from raftcache.node.kinds import KIND_LOAD
@@ -46,7 +47,7 @@ class Tenure:
     """What this node knows as the catalog's leader in one term."""
 
     term: int
-    survey: Survey = field(default_factory=Survey)
+    survey: Survey
     passed_ms: int = 0
     """Since the last round began."""
     in_round: bool = False
@@ -82,6 +83,8 @@ class Planning:
         self._reporter = reporter
         self._directory = directory
         self._tenure: Tenure | None = None
+        self._away_ms: dict[NodeId, int] = {}
+        """By node: for how long this one has had no connection to it."""
 
     def notices(self) -> list[str]:
         """For `raftcache status`: what the planner should do, and cannot."""
@@ -98,6 +101,10 @@ class Planning:
     def tick(self) -> None:
         """Begins a round when one is due."""
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
+        if catalog is not None:
+            self._count_absences(in_touch=catalog.raft.leader != NO_REPLICA)
+        elif self._away_ms:
+            self._away_ms = {}
         settings = directory.settings
         wanted = settings.heal or settings.balance or settings.balance_leaders
         if catalog is None or not catalog.leads or directory.feature_level < PLANNER or not wanted:
@@ -105,12 +112,21 @@ class Planning:
             return
         tenure = self._tenure
         if tenure is None or tenure.term != catalog.raft.term:
-            tenure = self._tenure = Tenure(catalog.raft.term)
+            tenure = self._tenure = Tenure(catalog.raft.term, Survey(self._away_ms))
         tenure.passed_ms += self._surroundings.settings.tick_ns // MS
         wait_ms = min(settings.heal_after_ms, settings.balance_after_ms)
         due_ms = min(BUSY_ROUND_MS if tenure.busy else ROUND_MS, wait_ms // ROUNDS_PER_WAIT)
         if tenure.passed_ms >= due_ms and not tenure.in_round:
             self._ask(tenure)
+
+    def _count_absences(self, *, in_touch: bool) -> None:
+        """Time counts only while this node is `in_touch` with the catalog's leader. Otherwise it may be the absent one itself."""
+        passed_ms = self._surroundings.settings.tick_ns // MS if in_touch else 0
+        self._away_ms = {
+            node: self._away_ms.get(node, 0) + passed_ms
+            for node in self._places.directory.nodes
+            if node != self._places.node and not self._surroundings.network.connected(node)
+        }
 
     def _ask(self, tenure: Tenure) -> None:
         others = sorted(node for node in self._places.directory.nodes if node != self._places.node)

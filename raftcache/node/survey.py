@@ -5,8 +5,8 @@
         └──────────────────── well again, from any state; the probation doubles
 
 Rules of this file:
-- pure: time passes by rounds of questions. A node is silent only for as long as it was asked in vain, so a leader that is new or was
-  paused declares nobody dead;
+- pure: time passes by rounds of questions. A node is silent only for as long as it was out of reach or asked in vain, so a leader
+  that was paused declares nobody dead. A new leader asks `ROUNDS_TO_FAIL` times before it does;
 - a node that keeps failing waits longer each time before it gets work again.
 """
 
@@ -93,8 +93,9 @@ class Measured:
 class Survey:
     """See the module."""
 
-    def __init__(self) -> None:
-        self.nodes: dict[NodeId, Watched] = {}
+    def __init__(self, away_ms: dict[NodeId, int] | None = None) -> None:
+        """`away_ms`: for how long nodes have been out of reach before the first round."""
+        self.nodes = {node: Watched(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
         self.shards: dict[ShardId, Measured] = {}
         self.round = 0
 

@@ -176,14 +176,38 @@ def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
 
 def test_a_leader_that_is_elected_again_watches_anew() -> None:
     """Also if no tick fell between its two terms."""
-    nodes = cluster("heal.after 4s", "balance off")
+    nodes = cluster("heal.after 4s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.tick(35)
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
     for leader in (nodes[2], nodes[1]):
         nodes.make_leader(leader, CATALOG)
-    nodes.tick(35)
-    assert [] == planned(nodes)
-    nodes.until(lambda: bool(planned(nodes)), "healing")
+    nodes.tick(15)
+    assert [] == nodes[1].engine.planning.notices()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead again")
+
+
+def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> None:
+    """No leader stays for `heal.after`, and none heals before it is over."""
+    nodes = cluster("heal.after 20s", "balance off", "balance.after 1s")
+    nodes[3].crash()
+    for leader, healing in ((2, False), (1, False), (2, True)):
+        nodes.make_leader(nodes[leader], CATALOG)
+        nodes.tick(80)
+        assert healing == bool(planned(nodes))
+
+
+def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
+    """The other node was alive for most of it."""
+    nodes = cluster("heal.after 10s", "heal off", "balance off", "balance.after 1s")
+    nodes.isolate(nodes[2])
+    nodes.tick(150)
+    nodes[3].crash()
+    nodes.heal()
+    nodes.tick(5)
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.tick(40)
+    assert [] == nodes[2].engine.planning.notices()
+    nodes.until(lambda: bool(nodes[2].engine.planning.notices()), "the node to count as dead")
 
 
 def test_the_round_of_a_deposed_leader_files_nothing() -> None:
