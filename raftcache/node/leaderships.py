@@ -7,6 +7,7 @@
 Rules of this file:
 - the other node is asked before a leadership goes there, and answers with a `Standing`. If every disk is full or slow, each
   leadership stays: it would go round in circles, and no client would get an answer;
+- no leadership goes to a replica that is to leave its group;
 - a leadership goes home only if the log there is not slower than the log here (`log_delay`).
 """
 
@@ -18,6 +19,7 @@ from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.feature_level import REPAIR
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.agenda import Agenda
+from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.directory import DirectoryShard, NodeState
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.kinds import KIND_WILLING
@@ -248,8 +250,16 @@ class Leaderships:
                 node = self._places.node_of(peer)
                 if node is None or not self._better_off(self._majorities.told.get(node, UNHEARD)):
                     continue
-                if replica.raft.may_take_over(peer) and not self._drained_node(node):
+                if replica.raft.may_take_over(peer) and not self._drained_node(node) and self._stays(replica, peer):
                     self._ask(node, peer, partial(self._on_taker, replica, peer))
+
+    def _stays(self, replica: Replica, peer: ReplicaId) -> bool:
+        """Whether the directory wants `peer` in the group. One that is to go hands leadership back, so it would never go."""
+        shard = self._places.directory.shards.get(replica.shard)
+        if shard is None:
+            return True
+        leaving = isinstance(shard.change, ReplicaChange) and peer == shard.change.outgoing
+        return not leaving and shard.replica(peer) is not None
 
     def _on_taker(self, replica: Replica, peer: ReplicaId, answer: bytes | RaftCacheError) -> None:
         there = Standing.decode(answer)

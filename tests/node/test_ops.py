@@ -243,6 +243,18 @@ def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.parametrize("full", [(2,), (3,), (2, 3)])
+def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int, ...]) -> None:
+    """They would hand the leadership back to it before they had removed it, five times a second and for ever."""
+    nodes = cluster()
+    leader = nodes.make_leader(nodes[next(number for number in (3, 2, 1) if number not in full)])
+    for number in full:
+        nodes[number].disk_free = 0
+    nodes.tick(22)
+    file(nodes, Replicas(SHARD, "move", leader.node, SPARE))
+    assert "done" == ended(nodes).state
+
+
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     """Meanwhile the snapshots share the limit, which may change while they are sent, and the op says what it waits for."""
     nodes = cluster()
