@@ -128,6 +128,14 @@ def _replacements(directory: Directory) -> list[tuple[Op, Replace]]:
     ]
 
 
+def _is_expected(directory: Directory, successor: NodeId) -> bool:
+    """Whether the node is to join as a successor. If its predecessor held nothing, the op has not waited for it."""
+    if any(goal.successor == successor for _, goal in _replacements(directory)):
+        return True
+    chosen = any(isinstance(op.goal, Replace) and op.goal.successor == successor for op in directory.ops.values())
+    return chosen and successor in directory.nodes and not directory.shards_on((successor,))
+
+
 def being_refilled(directory: Directory, node: NodeId) -> bool:
     """Whether the node is replacing one that had its address. That one cannot be running, so its shards lack a voter."""
     return any(
@@ -192,7 +200,7 @@ class Successions:
 
     def _invite(self, entry: DirectoryNode, outcome: Directory | RaftCacheError) -> None:
         """A successor that misses this stays a stranger, so it is asked and invited again."""
-        if isinstance(outcome, Directory) and any(goal.successor == entry.node for _, goal in _replacements(outcome)):
+        if isinstance(outcome, Directory) and _is_expected(outcome, entry.node):
             self._surroundings.observer.event("node_replacing", successor=outcome.name_of(entry.node))
             self._ask(entry, KIND_JOIN, pack(outcome), lambda _: None)
 

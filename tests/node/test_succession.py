@@ -113,6 +113,17 @@ def test_next_leader_invites_a_successor_again(nodes: Nodes) -> None:
     until_members(nodes, nodes[1], nodes[2], new)
 
 
+def test_successor_is_invited_again_after_its_op_has_ended(nodes: Nodes) -> None:
+    """A node whose replicas were healed is replaced at once, whether or not the first invitation arrives."""
+    healed = nodes.add()
+    join(nodes, healed, nodes[1])
+    nodes.hold_calls = lambda call: call.kind == KIND_JOIN
+    new = empty_node(nodes, name="n4", at=healed)
+    nodes.until(lambda: healed.node not in nodes[1].engine.directory.nodes, "the old node to leave")
+    nodes.hold_calls = lambda call: False
+    nodes.until(lambda: new.host.engine is not None, "the successor to join")
+
+
 def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: Nodes) -> None:
     """The moves to it would wait for ever."""
     first = empty_node(nodes, at=nodes[3])
