@@ -79,8 +79,12 @@ class Rotation:
 
     def on_command_ended(self) -> None:
         """The command that restarts a host has succeeded. That has to do for nodes that do not say when they started."""
-        if not self.release:
-            self.done |= {node for node in self.hosts()[self._turn] if not self._started_ms.get(node)}
+        in_turn = self.hosts()[self._turn]
+        for node in self.cluster.nodes:
+            if not self.release and node.node in in_turn and not self._started_ms.get(node.node):
+                self.done.add(node.node)
+                # The newest look is older than its restart. It must be seen twice, and hold what it missed meanwhile.
+                node.alive = False
 
     def _note_restarts(self) -> None:
         in_turn = self.hosts().get(self._turn, set())

@@ -116,6 +116,17 @@ def test_host_has_restarted_when_all_its_nodes_have() -> None:
     assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, Restart)]
 
 
+def test_older_node_must_catch_up_with_what_it_missed_during_its_command() -> None:
+    """It does not say when it started, and nobody looked while it was down."""
+    rotation = Rotation(small_cluster(), "")
+    assert Restart("n1") == rotation.step(small_cluster())
+    rotation.on_command_ended()
+    behind = small_cluster()
+    shard = behind.shards[1]
+    shard.commit_index = shard.replicas[1].match_index = shard.replicas[2].match_index = 5_000
+    assert [Wait("n1 is catching up")] * 2 == [rotation.step(behind), rotation.step(behind)]
+
+
 def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     run: Run, admin: FakeAdmin, tmp_path: Path
 ) -> None:
