@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 import struct
+from collections import Counter
 from functools import partial
 from typing import Any
 
@@ -243,15 +244,30 @@ class Leaderships:
         others = [node for node in self._places.directory.nodes if node != self._places.node]
         if not any(self._better_off(self._majorities.told.get(node, UNHEARD)) for node in others):
             return
+        offered: Counter[NodeId] = Counter()
         for replica in self._places.replicas.values():
-            if not replica.leads or replica.raft.lead_transferee != NO_REPLICA:
+            if replica.leads and replica.raft.lead_transferee == NO_REPLICA:
+                # In turns, or the neighbour that answers first would get all of them.
+                takers = sorted(self._takers(replica), key=lambda taker: offered[taker[0]])
+                offered.update([node for node, _ in takers[:1]])
+                self._offer(replica, takers)
+
+    def _takers(self, replica: Replica) -> list[tuple[NodeId, ReplicaId]]:
+        """The voters that could lead, on nodes that were better off when they said last."""
+        takers = []
+        for peer in replica.raft.progress:
+            node = self._places.node_of(peer)
+            if node is None or not self._better_off(self._majorities.told.get(node, UNHEARD)):
                 continue
-            for peer in replica.raft.progress:
-                node = self._places.node_of(peer)
-                if node is None or not self._better_off(self._majorities.told.get(node, UNHEARD)):
-                    continue
-                if replica.raft.may_take_over(peer) and not self._drained_node(node) and self._stays(replica, peer):
-                    self._ask(node, peer, partial(self._on_taker, replica, peer))
+            if replica.raft.may_take_over(peer) and not self._drained_node(node) and self._stays(replica, peer):
+                takers.append((node, peer))
+        return takers
+
+    def _offer(self, replica: Replica, takers: list[tuple[NodeId, ReplicaId]]) -> None:
+        """Asks one after the other. The first who wants the leadership gets it."""
+        if takers:
+            node, peer = takers[0]
+            self._ask(node, peer, partial(self._on_taker, replica, peer, takers[1:]))
 
     def _stays(self, replica: Replica, peer: ReplicaId) -> bool:
         """Whether the directory wants `peer` in the group. One that is to go hands leadership back, so it would never go."""
@@ -261,18 +277,18 @@ class Leaderships:
         leaving = isinstance(shard.change, ReplicaChange) and peer == shard.change.outgoing
         return not leaving and shard.replica(peer) is not None
 
-    def _on_taker(self, replica: Replica, peer: ReplicaId, answer: bytes | RaftCacheError) -> None:
-        there = Standing.decode(answer)
-        if (
-            not there.willing
-            or not self._better_off(there)
-            or self._places.replicas.get(replica.replica_id) is not replica
-        ):
+    def _on_taker(
+        self, replica: Replica, peer: ReplicaId, others: list[tuple[NodeId, ReplicaId]], answer: bytes | RaftCacheError
+    ) -> None:
+        here = self._places.replicas.get(replica.replica_id) is replica
+        if not here or not replica.leads or replica.raft.lead_transferee != NO_REPLICA:
             return
-        # The first who wants it gets it.
-        if replica.leads and replica.raft.lead_transferee == NO_REPLICA and replica.raft.may_take_over(peer):
+        there = Standing.decode(answer)
+        if there.willing and self._better_off(there) and replica.raft.may_take_over(peer):
             state = "drained" if self._drained_node(self._places.node) else "slow"
             self.transfer(replica, peer, reason=self._room.refusing or f"this node is {state}")
+        else:
+            self._offer(replica, others)
 
     def _better_off(self, there: Standing) -> bool:
         """Whether leaderships are better off on a node that stands so than on this one."""

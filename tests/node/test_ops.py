@@ -198,6 +198,26 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     nodes.until(lambda: first.leads(CATALOG), "the leadership to come home")
 
 
+def test_a_drain_spreads_the_leaderships() -> None:
+    """One neighbour that took them all would have twice the load of the other."""
+    nodes = Nodes(3, shards=12)
+    shards = [ShardId(number) for number in range(1, 13)]
+    for shard in shards:
+        nodes.make_leader(nodes[FIRST], shard)
+    administer(nodes, nodes[2].administration.ops.file(Drain((FIRST,))))
+    nodes.until(lambda: not nodes[2].engine.directory.open_ops(), "the drain")
+    assert [0, 6, 6] == [sum(nodes[node].leads(shard) for shard in shards) for node in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(("unwilling", "taker"), [(2, 3), (3, 2)])
+def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
+    """Whichever is asked first."""
+    nodes = cluster()
+    nodes[unwilling].engine.leaderships.draining = True
+    file(nodes, Drain((FIRST,)))
+    assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
+
+
 def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
     """The other voters are shutting down."""
     nodes = cluster()
