@@ -107,18 +107,24 @@ class Leaderships:
     def transfer(self, replica: Replica, to: ReplicaId = NO_REPLICA, *, reason: str = "") -> ReplicaId:
         """Hands leadership to `to`, or to the most up-to-date connected voter. Returns whom; 0 = there is nobody.
 
+        Voters that failed to take over come last, even after drained ones: writes wait for each attempt.
+
         Raises: `PreconditionFailed` where `to` cannot lead.
         """
+        if replica.hand_overs[0] != replica.raft.term:
+            replica.hand_overs = (replica.raft.term, {})
+        attempts = replica.hand_overs[1]
         if to == NO_REPLICA:
             candidates = [
-                (not self._drained_node(self._places.node_of(peer)), progress.match, -peer)
+                (-attempts.get(peer, 0), not self._drained_node(self._places.node_of(peer)), progress.match, -peer)
                 for peer, progress in replica.raft.progress.items()
                 if replica.raft.may_take_over(peer)
             ]
             if not candidates:
                 return NO_REPLICA
-            to = ReplicaId(-max(candidates)[2])
+            to = ReplicaId(-max(candidates)[3])
         replica.raft.transfer_leadership(to)
+        attempts[to] = attempts.get(to, 0) + 1
         name = self._places.node_name_of(to)
         self._surroundings.observer.event("leader_handing_over", shard=replica.shard, to=name, reason=reason)
         self._agenda.touch(replica)

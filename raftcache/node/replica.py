@@ -78,6 +78,8 @@ class Replica:
         """Since when it has its present role."""
         self.sent_home_ns = 0
         """When its leadership was last handed to the preferred replica."""
+        self.hand_overs: tuple[Term, dict[ReplicaId, int]] = (Term(0), {})
+        """In this term, how often each voter was told to take over. If the replica still leads, it was in vain."""
         self.leader_changes = 0
         self.elections = 0
         """Campaigns of this replica; pre-votes do not count."""

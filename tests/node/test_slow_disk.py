@@ -5,6 +5,7 @@ from raftcache.ids import ShardId
 from raftcache.kv.operations import WriteResult
 from raftcache.node.leaderships import TENURE_NS, UNWILLING_TICKS
 from raftcache.node.log_delay import REMEMBERED_NS, SLOW_NS, Delays, LogDelay, goes_home, leaves
+from raftcache.node.ops import Drain
 from raftcache.node.settings import MS
 from tests.node.nodes import CATALOG, SETTINGS, SHARD, Node, Nodes, administer
 from tests.simulation.clock import ManualClock
@@ -78,6 +79,21 @@ def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
     term = leader.replica().raft.term
     crawl(nodes, list(nodes), 60)
     assert (True, term) == (leader.leads(), leader.replica().raft.term)
+
+
+def test_hand_over_that_failed_goes_to_another_voter_next() -> None:
+    """The only active voter has a disk that hangs. Each attempt on it holds the writes for an election timeout."""
+    nodes, leader = cluster()
+    hung, drained = (node for node in nodes if node is not leader)
+    administer(nodes, leader.administration.ops.file(Drain((drained.node,))))
+    hung.scheduler.hold = True
+    nodes.put(leader, b"k")
+
+    def handed_over() -> bool:
+        leader.engine.leaderships.drain()
+        return drained.leads()
+
+    nodes.until(handed_over, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
 
 
 def test_node_whose_disk_hangs_does_not_campaign() -> None:
