@@ -6,6 +6,7 @@
 Rules of this file:
 - a replica becomes a voter only when it has caught up (thesis §4.2.1), and old and new change places in *one* joint
   change (thesis §4.3), so no quorum is ever smaller than before and after;
+- a voter is removed only while a majority of the others answers;
 - a leader that is to go hands over first; its successor does the rest;
 - a cancelled change is undone while the newcomer has no vote, and finished once it has one;
 - if the group has other members than the directory lists, and no change is in progress, the directory is right: first missing
@@ -181,7 +182,7 @@ def next_step(
     recorded = partial(with_members, shard_id=shard, change=change, members=raft.configuration, now_ms=now_ms)
     done = Record(recorded, "the directory to be brought up to date")
     if change.action == "cancel" and incoming not in voters:
-        return _remove(incoming) if incoming in learners else done
+        return _remove(incoming, raft) if incoming in learners else done
     leaves = outgoing in voters or outgoing in learners
     if incoming != NO_REPLICA and incoming not in voters:
         if incoming not in learners:
@@ -195,12 +196,16 @@ def next_step(
         exchange = ConfigurationChange(add_voters=(incoming,), remove=(outgoing,) if leaves and outgoing != own else ())
         return Reconfigure(exchange, "the new configuration to be committed")
     if leaves:
-        return HandOver() if outgoing == own else _remove(outgoing)
+        return HandOver() if outgoing == own else _remove(outgoing, raft)
     return done
 
 
-def _remove(member: ReplicaId) -> Step:
+def _remove(member: ReplicaId, raft: Raft) -> Step:
     """The member leaves; nobody comes."""
+    # A configuration counts when it is appended: one without a live majority stops the shard, and nothing can take it back.
+    live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.answers]}
+    if failure_tolerance(set(raft.configuration.voters) - {member}, live) < 0:
+        return Wait(f"a majority of the voters without replica {member} to answer")
     return Reconfigure(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
 
 
@@ -216,7 +221,7 @@ def repair(shard: DirectoryShard, raft: Raft, *, own: ReplicaId, next_replica: R
         mended = partial(with_missing, shard_id=shard.shard, missing=missing[0])
         return Record(mended, f"replica {missing[0]}, which the group does not have, to be replaced in the directory")
     if unlisted := sorted(replica for replica in members - listed if replica < next_replica):
-        return HandOver() if unlisted[0] == own else _remove(unlisted[0])
+        return HandOver() if unlisted[0] == own else _remove(unlisted[0], raft)
     return None
 
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -273,6 +274,22 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
     nodes.tick(22)
     file(nodes, Replicas(SHARD, "move", leader.node, SPARE))
     assert "done" == ended(nodes).state
+
+
+def test_a_removal_waits_if_another_voter_has_died_since_it_began() -> None:
+    """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
+    nodes = cluster()
+    with patch.object(nodes[FIRST].engine.reconciler, "tick"):
+        file(nodes, Replicas(SHARD, "remove", NodeId(2)))
+        nodes.until(lambda: nodes[2].engine.directory.shards[SHARD].change is not None, "the removal to begin")
+        nodes[3].crash()
+        nodes.tick(DOWN_TICKS)
+    nodes.tick(DOWN_TICKS)
+    assert {1, 2, 3} == voters(nodes[FIRST])
+    nodes.put(nodes[FIRST], b"still served")
+    nodes[3].start()
+    assert "done" == ended(nodes).state
+    assert {1, 3} == voters(nodes[FIRST])
 
 
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
