@@ -277,7 +277,7 @@ class Accepted:
             verdict = local.twin_of(theirs) or verdict
         if isinstance(verdict, HelloRefusal):
             if verdict.why is not Refused.BUSY or hello.purpose is Purpose.SNAPSHOT:
-                local.refused(theirs.node, verdict.explanation)
+                local.refused(theirs.node, verdict.explanation, blameless=verdict.why in (Refused.TARGET, Refused.BUSY))
             connection.write_frame(FrameType.REFUSE, encode_refusal(verdict))
             connection.close()
             return

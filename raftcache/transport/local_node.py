@@ -202,6 +202,8 @@ class LocalNode:
     """The link of each node that speaks to this one now."""
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """Why the last one who called itself so was not let in; until one is."""
+    blameless: set[NodeId] = field(default_factory=set)
+    """Those of `refusals` with which nothing is wrong: they wanted another node, or this one was busy."""
     lives: OwnLives | None = None
     """None before the log is open, and in no cluster: until then no node of the cluster is let in."""
     durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
@@ -220,11 +222,16 @@ class LocalNode:
         """Takes note of a node of this cluster that proved itself."""
         node = theirs.node
         self.refusals.pop(node, None)
+        self.blameless.discard(node)
         self.incarnations[node] = max(theirs.incarnation, self.incarnations.get(node, 0))
         self.remember(node, theirs.life)
 
-    def refused(self, node: NodeId, why: str) -> None:
+    def refused(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
         """Somebody who calls itself `node` was not let in."""
+        if blameless:
+            self.blameless.add(node)
+        else:
+            self.blameless.discard(node)
         if self.refusals.get(node) != why:
             self.refusals[node] = why
             self.report("peer_refused", peer=node, error=why)

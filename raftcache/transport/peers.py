@@ -168,7 +168,7 @@ class PeerNetwork:
 
         Nor this node: it dialed itself, at the address of a dead node whose place it takes.
         """
-        fine = {*self._local.heard, self._local.identity.node}
+        fine = {*self._local.heard, *self._local.blameless, self._local.identity.node}
         return {node: why for node, why in self._local.refusals.items() if node not in fine}
 
     def answer_bytes_waiting(self, node: NodeId) -> int:

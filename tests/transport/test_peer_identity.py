@@ -61,6 +61,16 @@ async def test_address_of_somebody_else_is_refused() -> None:
         assert two.messages == []
 
 
+async def test_node_that_dials_a_former_owner_of_the_address_has_no_problem() -> None:
+    """Every member does so after a node has lost its disk. `status` must not call it an old copy when it stops later."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        net.book[NodeId(3)] = two.address
+        await one.beat_until(3, lambda: bool(one.reported("peer_unreachable")))
+        assert two.reported("peer_refused") == ["this address belongs to node 2, not to node 3"]
+        assert two.network.refusals() == {}
+
+
 async def test_node_that_was_taken_for_another_learns_where_the_dialer_is() -> None:
     """All nodes may have exchanged their addresses: each finds a stranger wherever it dials. Only who was met before is believed."""
     async with rig() as net:
