@@ -57,6 +57,9 @@ def _absent_nodes(directory: Directory, answers: Answers) -> Iterator[Finding]:
     for node in directory.nodes:
         if node not in answers:
             text = f"node {directory.name_of(node)} does not answer"
+            if not directory.shards_on((node,)):
+                name = directory.nodes[node].name
+                text += f"; it holds no replicas: `raftcache node remove {name}` if it is gone for good"
             yield Finding("node_down", text, node, since_ms=_since(everybody, f"node_down/{node}"))
         if node in refused:
             text = f"node {directory.name_of(node)} is refused by the other nodes: {refused[node]}"

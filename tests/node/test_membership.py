@@ -866,3 +866,15 @@ def test_status_names_a_member_that_is_not_let_in() -> None:
     assert ["node n2 (2) is refused by the other nodes: an old copy"] == [
         problem for problem in cluster_info(leader.engine.directory, answers).problems if "refused" in problem
     ]
+
+
+def test_status_says_how_to_forget_a_dead_node_without_replicas() -> None:
+    """After healing, only its removal makes the cluster healthy."""
+    nodes = Nodes()
+    directory = nodes.lead().engine.directory
+    empty = replace(directory.nodes[NodeId(1)], node=NodeId(4), name="n4")
+    directory = replace(directory, nodes={**directory.nodes, empty.node: empty})
+    assert [
+        "node n3 (3) does not answer",
+        "node n4 (4) does not answer; it holds no replicas: `raftcache node remove n4` if it is gone for good",
+    ] == [problem for problem in cluster_info(directory, {}).problems if "does not answer" in problem][2:]
