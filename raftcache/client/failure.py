@@ -95,6 +95,8 @@ def failure_of_status(endpoint: str, code: int, message: str, details: bytes) ->
             return failure
     name = STATUS_NAMES[code]
     said = f"{endpoint}: {message or name}"
+    if code == UNIMPLEMENTED and "method" in message.lower():
+        said += "; the node's release may be too old for this request (`raftcache status` shows it)"
     cls = _REFUSED.get(code)
     if cls is not None:
         return CallFailure(cls(said), definite=True, again=False)

@@ -421,3 +421,8 @@ def test_a_change_that_was_undone_meanwhile_is_no_success(run: Run, admin: FakeA
     assert "is not as asked" in result.stderr
     for action, nodes in (("add", ("n3",)), ("promote", ("n3",))):
         assert Exit.OK == run("shard", "replicas", action, "1", *nodes, "--wait", "--endpoint", admin.address).exit_code
+
+
+def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:
+    """The command line is upgraded before the nodes."""
+    assert "release may be too old" in run("ops", "list", "--endpoint", admin.address).stderr
