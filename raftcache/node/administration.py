@@ -25,6 +25,7 @@ from raftcache.kv.slots import slot_of
 from raftcache.node.api import ClusterInfo, Filed, ShardInfo
 from raftcache.node.backup_administration import BackupAdministrator
 from raftcache.node.cluster_changes import Change, ReplicaChange
+from raftcache.node.cluster_settings import value_as_text
 from raftcache.node.diagnosis import Diagnostician
 from raftcache.node.directory import (
     Directory,
@@ -200,7 +201,7 @@ class Administrator:
         if (name, value) == ("read-leases", "on") and (uneven := uneven_timeouts(await self.cluster())):
             raise PreconditionFailed(uneven[0])
         await self._update(lambda directory: with_setting(directory, name, value))
-        return f"{name} is {value} in the whole cluster"
+        return f"{name} is {value_as_text(name, value)} in the whole cluster"
 
     async def _update(self, transform: Callable[[Directory], Directory]) -> Directory:
         return await outcome_of(partial(self._host.running().shared_directory.update, transform))

@@ -116,6 +116,12 @@ def changed_setting(settings: ClusterSettings, *, name: str, value: str, level: 
     return replace(settings, **{setting.field: parsed})
 
 
+def value_as_text(name: str, value: str) -> str:
+    """A valid value with the unit in which it is understood: `20` becomes `20s`."""
+    setting = SETTINGS[name]
+    return setting.text(setting.number(value))
+
+
 def encode_settings(settings: ClusterSettings) -> dict[str, Any]:
     """As the directory keeps them."""
     return {setting.field: getattr(settings, setting.field) for setting in _stated(settings).values()}

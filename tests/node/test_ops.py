@@ -398,3 +398,10 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
         assert [] == [check.name for check in checks(spare.host, draining=False) if not check.ok]
         nodes.tick()
     assert {1, 2, 4} == voters(spare)
+
+
+def test_a_changed_setting_is_confirmed_with_its_unit() -> None:
+    """Who means 20 minutes sees that the cluster has understood seconds."""
+    nodes = cluster()
+    changed = nodes[ASKED].administration.change_setting("heal.after", "20")
+    assert "heal.after is 20s in the whole cluster" == administer(nodes, changed)
