@@ -6,7 +6,7 @@ An IPv6 address stands in brackets (RFC 3986 §3.2.2). Names are not looked up h
 PORT_MAX = 65_535
 
 
-def parse_address(text: str, *, port_min: int = 0) -> tuple[str, int]:
+def parse_address(text: str, *, port_min: int = 0, example_port: int = 7400) -> tuple[str, int]:
     """Host and port of `host:port` or `[v6]:port`. Port 0 is for those who listen (any free port); who dials asks for 1 or more.
 
     Raises: `ValueError` with what is wrong, as the end of a sentence that begins with the address.
@@ -17,13 +17,13 @@ def parse_address(text: str, *, port_min: int = 0) -> tuple[str, int]:
         raise ValueError("is a list; write one host:port")
     host, colon, port = text.rpartition(":")
     if not colon or not host:
-        raise ValueError('is not host:port; write "127.0.0.1:7400" or "[::1]:7400"')
+        raise ValueError(f'is not host:port; write "127.0.0.1:{example_port}" or "[::1]:{example_port}"')
     if not (port.isascii() and port.isdigit()) or not port_min <= int(port) <= PORT_MAX:
         raise ValueError(f"has the bad port {port!r}; allowed are {port_min} to {PORT_MAX}")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ValueError('has an IPv6 address without brackets; write "[::1]:7400"')
+        raise ValueError(f'has an IPv6 address without brackets; write "[::1]:{example_port}"')
     if not host or any(character.isspace() or character in "/[]" for character in host):
         raise ValueError(f"has the bad host {host!r}")
     return host, int(port)

@@ -60,8 +60,8 @@ def require_cluster(target: "Target") -> None:
 
 
 def check_address(address: str, option: str) -> None:
-    """Raises: `UsageError` where `address` cannot be dialled."""
+    """Raises: `UsageError` where the peer address cannot be dialled."""
     try:
-        parse_address(address, port_min=1)
+        parse_address(address, port_min=1, example_port=7401)
     except ValueError as error:
         raise click.UsageError(f'{option}: "{address}" {error}') from error

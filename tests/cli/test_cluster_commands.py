@@ -426,3 +426,8 @@ def test_a_change_that_was_undone_meanwhile_is_no_success(run: Run, admin: FakeA
 def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:
     """The command line is upgraded before the nodes."""
     assert "release may be too old" in run("ops", "list", "--endpoint", admin.address).stderr
+
+
+def test_the_example_of_a_peer_address_has_the_peer_port(run: Run) -> None:
+    """Who follows the advice must not arrive at the client port."""
+    assert '"127.0.0.1:7401"' in run("node", "join", "n4", "--endpoint", DEAD).stderr
