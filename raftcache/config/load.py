@@ -16,7 +16,7 @@ import difflib
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
+from dataclasses import MISSING, Field, asdict, dataclass, fields
 from pathlib import Path
 from typing import assert_never
 
@@ -233,7 +233,7 @@ def _read(path: str, setting: Setting, found: Found) -> Value:
             case Kind.SIZE | Kind.DURATION_MS | Kind.DURATION_US | Kind.COUNT:
                 return _in_range(setting, _whole_number(setting, raw))
             case Kind.COUNT_OR_AUTO:
-                return AUTO if raw == AUTO else str(_read(path, replace(setting, kind=Kind.COUNT), found))
+                return AUTO if raw == AUTO else str(_in_range(setting, _whole_number(setting, raw)))
             case Kind.RATIO:
                 return _ratio(setting, raw)
             case Kind.FLAG:
@@ -268,14 +268,15 @@ def _whole_number(setting: Setting, raw: object) -> int:
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
         return raw
-    examples = {Kind.SIZE: SIZE_EXAMPLES, Kind.COUNT: "1000"}.get(setting.kind, DURATION_EXAMPLES)
+    counts = {Kind.COUNT: "1000", Kind.COUNT_OR_AUTO: f"4 or {AUTO}"}
+    examples = {Kind.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)
     if not isinstance(raw, str):
         raise ValueError(f"is not a number; write {examples}")
     if setting.kind is Kind.SIZE:
         return parse_size(raw)
-    if setting.kind is Kind.COUNT:
+    if setting.kind in counts:
         if not re.fullmatch(r"[0-9]{1,15}", raw.strip()):
-            raise ValueError("is not a whole number")
+            raise ValueError(f"is not a whole number; write {examples}")
         return int(raw)
     return parse_duration(raw, unit=setting.kind.value)
 

@@ -43,7 +43,7 @@ def test_nodes_get_their_own_places_and_a_share_of_the_limits(tmp_path: Path) ->
     ("processes", "listen", "why"),
     [
         (0, {}, "1 to 256"),
-        ("many", {}, "not a whole number"),
+        ("many", {}, "not a whole number; write 4 or auto"),
         (9, {}, "9 nodes need 2304MiB"),
         (2, {"client": "127.0.0.1:0"}, "listen.client of the host has the bad port"),
         ("auto", {"admin": "127.0.0.1:65500"}, "listen.admin of node 4 has the bad port"),
