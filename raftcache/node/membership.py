@@ -122,12 +122,19 @@ def _ends(
 
 
 def with_members(
-    directory: Directory, *, shard_id: ShardId, change: ReplicaChange, members: Configuration, now_ms: int = 0
+    directory: Directory,
+    *,
+    shard_id: ShardId,
+    change: ReplicaChange,
+    members: Configuration,
+    now_ms: int = 0,
+    failure: str = "",
 ) -> Directory:
     """Ends the change, if it still is the shard's, and records the members that the group's log now has.
 
     A new replica takes the old one's place in the list, whose first replica is the preferred leader: so leaders stay spread over
-    the nodes. Replicas of a new shard that have yet to join stay listed. An op that consists of this change ends with it.
+    the nodes. Replicas of a new shard that have yet to join stay listed. An op that consists of this change ends with it; `failure` says why it
+    was given up.
     """
     shard = directory.shards.get(shard_id)
     if shard is None or shard.change != change:
@@ -148,7 +155,7 @@ def with_members(
     if op is None or not isinstance(op.goal, Replicas):
         return directory
     if change.action != "cancel":
-        return directory.with_op(op.ended(OpState.DONE, now_ms))
+        return directory.with_op(op.ended(OpState.FAILED if failure else OpState.DONE, now_ms, failure))
     if change.incoming in members.voters:
         return directory.with_op(op.ended(OpState.DONE, now_ms, "the cancel came too late"))
     why = op.note if op.state is OpState.CANCELLING else "its new replica was removed"
@@ -195,6 +202,10 @@ def next_step(
         # A sole voter cannot hand over to a learner: bring the new one in first, then go.
         exchange = ConfigurationChange(add_voters=(incoming,), remove=(outgoing,) if leaves and outgoing != own else ())
         return Reconfigure(exchange, "the new configuration to be committed")
+    if change.action == "remove" and outgoing in voters and _is_needed(outgoing, raft):
+        # To wait would keep the shard from healing, and a removal cannot be cancelled.
+        failure = f"shard {shard} would be left without a quorum"
+        return Record(partial(recorded, failure=failure), "the removal to be given up")
     if leaves:
         return HandOver() if outgoing == own else _remove(outgoing, raft)
     return done
@@ -202,11 +213,15 @@ def next_step(
 
 def _remove(member: ReplicaId, raft: Raft) -> Step:
     """The member leaves; nobody comes."""
-    # A configuration counts when it is appended: one without a live majority stops the shard, and nothing can take it back.
-    live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.answers]}
-    if failure_tolerance(set(raft.configuration.voters) - {member}, live) < 0:
+    if _is_needed(member, raft):
         return Wait(f"a majority of the voters without replica {member} to answer")
     return Reconfigure(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
+
+
+def _is_needed(member: ReplicaId, raft: Raft) -> bool:
+    """Whether the other voters lack a live majority. Their configuration would count once appended, and stop the shard."""
+    live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.answers]}
+    return failure_tolerance(set(raft.configuration.voters) - {member}, live) < 0
 
 
 def repair(shard: DirectoryShard, raft: Raft, *, own: ReplicaId, next_replica: ReplicaId) -> Step | None:

@@ -276,7 +276,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
     assert "done" == ended(nodes).state
 
 
-def test_a_removal_waits_if_another_voter_has_died_since_it_began() -> None:
+def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
     nodes = cluster()
     with patch.object(nodes[FIRST].engine.reconciler, "tick"):
@@ -284,12 +284,11 @@ def test_a_removal_waits_if_another_voter_has_died_since_it_began() -> None:
         nodes.until(lambda: nodes[2].engine.directory.shards[SHARD].change is not None, "the removal to begin")
         nodes[3].crash()
         nodes.tick(DOWN_TICKS)
-    nodes.tick(DOWN_TICKS)
+    assert ("failed", "shard 1 would be left without a quorum") == (ended(nodes).state, ended(nodes).note)
     assert {1, 2, 3} == voters(nodes[FIRST])
     nodes.put(nodes[FIRST], b"still served")
-    nodes[3].start()
-    assert "done" == ended(nodes).state
-    assert {1, 3} == voters(nodes[FIRST])
+    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    assert ("done", {1, 2, 4}) == (ended(nodes).state, voters(nodes[FIRST]))
 
 
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
