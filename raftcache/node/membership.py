@@ -162,19 +162,21 @@ def with_members(
     return directory.with_op(op.ended(OpState.CANCELLED, now_ms, why))
 
 
-def with_missing(directory: Directory, *, shard_id: ShardId, missing: ReplicaId) -> Directory:
-    """Repairs the list where the group lacks a replica of it. A replica of a new shard joins now; a voter is replaced by a new
-    replica on its node; a learner is taken off the list. Raises: `PreconditionFailed` where the shard has too many voters."""
-    shard = directory.shards.get(shard_id)
-    placed = shard.replica(missing) if shard is not None else None
-    if shard is None or placed is None or shard.change is not None:
+def with_missing(directory: Directory, *, shard: DirectoryShard, missing: ReplicaId) -> Directory:
+    """Repairs the list where the group lacks a replica of it, if `shard` is still listed so. A replica of a new shard joins now; a voter
+    is replaced by a new replica on its node; a learner is taken off the list.
+
+    Raises: `PreconditionFailed` where the shard has too many voters.
+    """
+    placed = shard.replica(missing)
+    if placed is None or directory.shards.get(shard.shard) != shard:
         return directory
     if placed.membership != "joining":
         others = tuple(other for other in shard.replicas if other != placed)
         directory = directory.with_shard(replace(shard, replicas=others))
         if placed.membership != "voter":
             return directory
-    return with_replica_change(directory, shard_id, action="add", node=placed.node)
+    return with_replica_change(directory, shard.shard, action="add", node=placed.node)
 
 
 # --- In the group -------------------------------------------------------------------------------------------------
@@ -202,7 +204,7 @@ def next_step(
         # A sole voter cannot hand over to a learner: bring the new one in first, then go.
         exchange = ConfigurationChange(add_voters=(incoming,), remove=(outgoing,) if leaves and outgoing != own else ())
         return Reconfigure(exchange, "the new configuration to be committed")
-    if change.action == "remove" and outgoing in voters and _is_needed(outgoing, raft):
+    if change.action == "remove" and _has_majority(raft) and not _has_majority(raft, without=outgoing):
         # To wait would keep the shard from healing, and a removal cannot be cancelled.
         failure = f"shard {shard} would be left without a quorum"
         return Record(partial(recorded, failure=failure), "the removal to be given up")
@@ -213,15 +215,16 @@ def next_step(
 
 def _remove(member: ReplicaId, raft: Raft) -> Step:
     """The member leaves; nobody comes."""
-    if _is_needed(member, raft):
+    # A configuration counts once it is appended: one without a live majority stops the shard.
+    if not _has_majority(raft, without=member):
         return Wait(f"a majority of the voters without replica {member} to answer")
     return Reconfigure(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
 
 
-def _is_needed(member: ReplicaId, raft: Raft) -> bool:
-    """Whether the other voters lack a live majority. Their configuration would count once appended, and stop the shard."""
+def _has_majority(raft: Raft, *, without: ReplicaId = NO_REPLICA) -> bool:
+    """Whether most of the voters answer their leader."""
     live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.answers]}
-    return failure_tolerance(set(raft.configuration.voters) - {member}, live) < 0
+    return failure_tolerance(set(raft.configuration.voters) - {without}, live) >= 0
 
 
 def repair(shard: DirectoryShard, raft: Raft, *, own: ReplicaId, next_replica: ReplicaId) -> Step | None:
@@ -233,7 +236,7 @@ def repair(shard: DirectoryShard, raft: Raft, *, own: ReplicaId, next_replica: R
     members = {*raft.configuration.voters, *raft.configuration.learners}
     listed = {placed.replica for placed in shard.replicas}
     if missing := sorted(listed - members):
-        mended = partial(with_missing, shard_id=shard.shard, missing=missing[0])
+        mended = partial(with_missing, shard=shard, missing=missing[0])
         return Record(mended, f"replica {missing[0]}, which the group does not have, to be replaced in the directory")
     if unlisted := sorted(replica for replica in members - listed if replica < next_replica):
         return HandOver() if unlisted[0] == own else _remove(unlisted[0], raft)

@@ -7,6 +7,8 @@ Rules of this file:
   on;
 - a step is decided anew from facts each time, never from memory: a new leader, or a restarted one, goes on where the last stood;
 - a step is taken by a directory that the catalog has just confirmed: this node's copy may be old, and what it wants taken back;
+- a leader writes to the directory only if a majority has answered it since it saw the shard's entry. It may be deposed, and would
+  report members that are long gone;
 - a node that was restarted under another address, name or label corrects the directory; one that the directory does not list was
   removed, and leaves it alone.
 """
@@ -60,6 +62,8 @@ class Reconciler:
         self._ticks = 0
         self._records: dict[ShardId, Callable[[Directory], Directory]] = {}
         """What the directory is to say of shards led here, as of the last look."""
+        self._seen: dict[ShardId, tuple[DirectoryShard, int]] = {}
+        """The entries of the shards that have a step to take, and since when this node knows each."""
         self._recording = False
         self._confirming = False
         """The directory is being read from the catalog."""
@@ -92,6 +96,7 @@ class Reconciler:
         due = False
         shards = self._places.directory.shards
         self.waiting_for, self.disagreements, self._records = {}, {}, {}
+        seen, self._seen = self._seen, {}
         for replica in self._places.tended():
             shard = shards.get(replica.shard)
             if shard is None or not replica.leads:
@@ -101,6 +106,12 @@ class Reconciler:
                 step = self._next_step(replica, shard)
                 if step is None:
                     continue
+                known = seen.get(shard.shard)
+                if known is None or known[0] != shard:
+                    known = shard, self._surroundings.clock.monotonic_ns()
+                self._seen[shard.shard] = known
+                if isinstance(step, Record) and replica.raft.led_at_ns() < known[1]:
+                    step = Wait("a majority to confirm its leader")
                 if act or isinstance(step, Wait):
                     notes[shard.shard] = self._take(replica, step)
                 else:

@@ -357,6 +357,13 @@ class Raft:
         round_ns = self._answered_position()
         return round_ns + self.config.lease_ns if round_ns else 0
 
+    def led_at_ns(self) -> int:
+        """Leader: the latest time at which certainly no successor was elected; 0 = none yet.
+
+        Thesis §6.4: a majority answered a round of heartbeats that left then.
+        """
+        return self._answered_position()
+
     def needed_after(self) -> Index:
         """The index after which a member that answers still needs the log: it is level there, or a snapshot on its way is.
         The last index where nobody lacks anything."""

@@ -14,7 +14,9 @@ from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.directory import DIRECTORY_KEY, Directory, DirectoryReplica, DirectoryShard
 from raftcache.node.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH, KIND_FORWARD
 from raftcache.node.leaderships import DRAINS_MAX, TENURE_NS
-from raftcache.node.membership import with_members, with_replica_change
+from raftcache.node.membership import repair, with_members, with_replica_change
+from raftcache.node.op_filing import with_op
+from raftcache.node.ops import OPERATOR, Replicas
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import ASK_EVERY_TICKS, SharedDocument
 from raftcache.node.status import cluster_info, local_status
@@ -29,6 +31,7 @@ from tests.node.nodes import (
     administer,
     change,
     join,
+    replica_ids,
     settled,
     voters,
 )
@@ -405,6 +408,38 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     nodes.until(lambda: done(nodes) and {1, 2, 3} == voters(nodes.lead()), "the replacement")
     assert nodes[3].replica().replica_id > lost
     assert [] == administer(nodes, leader.administration.cluster()).problems
+
+
+def test_deposed_leader_does_not_strike_a_voter_that_it_has_not_heard_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It was paused while a replica moved, and reaches the catalog before it hears of its successor."""
+    nodes = four()
+    paused = nodes.make_leader(nodes[1])
+    nodes.make_leader(nodes[2], CATALOG)
+    monkeypatch.setattr(paused, "take", lambda *_: None)
+    with monkeypatch.context() as pause:
+        pause.setattr(paused.engine, "tick", lambda: None)
+        nodes.until(lambda: nodes[2].leads() or nodes[3].leads(), "a successor")
+        goal = Replicas(SHARD, "move", nodes[3].node, nodes[4].node)
+        nodes[2].engine.shared_directory.update(partial(with_op, goal=goal, origin=OPERATOR, now_ms=0), lambda _: None)
+        nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "the move")
+    listed = nodes[2].engine.directory.shards[SHARD]
+    assert paused.leads()
+    nodes.tick(10)
+    assert listed == nodes[2].engine.directory.shards[SHARD]
+
+
+def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
+    """Another leader has taken the missing replica in meanwhile, and it votes."""
+    nodes = four()
+    leader = nodes.lead()
+    directory, replica = nodes[1].engine.directory, leader.replica()
+    shard, missing = directory.shards[SHARD], DirectoryReplica(ReplicaId(99), nodes[4].node, "joining")
+    seen = replace(shard, replicas=(*shard.replicas, missing))
+    step = repair(seen, replica.raft, own=replica.replica_id, next_replica=ReplicaId(100))
+    assert isinstance(step, Record)
+    assert step.transform(directory.with_shard(seen)).shards[SHARD].change is not None
+    later = directory.with_shard(replace(shard, replicas=(*shard.replicas, replace(missing, membership="voter"))))
+    assert later is step.transform(later)
 
 
 def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
