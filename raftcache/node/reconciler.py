@@ -7,8 +7,8 @@ Rules of this file:
   on;
 - a step is decided anew from facts each time, never from memory: a new leader, or a restarted one, goes on where the last stood;
 - a step is taken by a directory that the catalog has just confirmed: this node's copy may be old, and what it wants taken back;
-- a leader writes to the directory only if a majority has answered it since it saw the shard's entry. It may be deposed, and would
-  report members that are long gone;
+- a leader repairs, or writes to the directory, only if a majority has answered it since it saw the shard's entry. It may be deposed,
+  and know members that are long gone;
 - a node that was restarted under another address, name or label corrects the directory; one that the directory does not list was
   removed, and leaves it alone.
 """
@@ -110,7 +110,7 @@ class Reconciler:
                 if known is None or known[0] != shard:
                     known = shard, self._surroundings.clock.monotonic_ns()
                 self._seen[shard.shard] = known
-                if isinstance(step, Record) and replica.raft.led_at_ns() < known[1]:
+                if (shard.change is None or isinstance(step, Record)) and replica.raft.led_at_ns() < known[1]:
                     step = Wait("a majority to confirm its leader")
                 if act or isinstance(step, Wait):
                     notes[shard.shard] = self._take(replica, step)

@@ -410,22 +410,26 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     assert [] == administer(nodes, leader.administration.cluster()).problems
 
 
-def test_deposed_leader_does_not_strike_a_voter_that_it_has_not_heard_of(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("knows_learner", [False, True])
+def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_learner: bool) -> None:
     """It was paused while a replica moved, and reaches the catalog before it hears of its successor."""
     nodes = four()
     paused = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
+    raft, goal = paused.replica().raft, Replicas(SHARD, "move", nodes[3].node, nodes[4].node)
+    nodes[2].engine.shared_directory.update(partial(with_op, goal=goal, origin=OPERATOR, now_ms=0), lambda _: None)
+    if knows_learner:
+        nodes.until(lambda: bool(raft.configuration.learners), "the learner")
+    members = raft.configuration
     monkeypatch.setattr(paused, "take", lambda *_: None)
     with monkeypatch.context() as pause:
         pause.setattr(paused.engine, "tick", lambda: None)
         nodes.until(lambda: nodes[2].leads() or nodes[3].leads(), "a successor")
-        goal = Replicas(SHARD, "move", nodes[3].node, nodes[4].node)
-        nodes[2].engine.shared_directory.update(partial(with_op, goal=goal, origin=OPERATOR, now_ms=0), lambda _: None)
         nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "the move")
     listed = nodes[2].engine.directory.shards[SHARD]
     assert paused.leads()
     nodes.tick(10)
-    assert listed == nodes[2].engine.directory.shards[SHARD]
+    assert (listed, members) == (nodes[2].engine.directory.shards[SHARD], raft.configuration)
 
 
 def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
