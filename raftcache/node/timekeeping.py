@@ -52,6 +52,8 @@ class Poll:
     estimates_ms: list[int] = field(default_factory=list)
     counted_ms: list[int] = field(default_factory=list)
     """Of the voters that have been running since a leader told the time."""
+    kept: bool = False
+    """One of them has missed no entry, so its estimate lacks no time."""
     done: bool = False
 
 
@@ -129,6 +131,7 @@ class Timekeeping:
             # An estimate is never ahead of its own log, and this voter's has all commands of the leader's.
             if log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
+                poll.kept = poll.kept or 0 < counted_ms <= estimate_ms
             if replica.asleep:
                 self._check_estimate(replica, poll, estimate_ms)
         if not poll.done:
@@ -162,12 +165,11 @@ class Timekeeping:
         if not machine.time_of_day_ms:
             # A new shard, or one of 0.1 whose time has lost every idle gap. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
-        elif not time.witnessed:
+        elif not time.witnessed and not poll.kept:
             outage_ms = max(0, earliest_ms - machine.time_of_day_ms)
             if poll.counted_ms:
                 outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
-            else:
-                self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
+            self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)
         time.settle(time_ms, now_ns, poll.term)
         self._agenda.touch(replica)

@@ -101,7 +101,10 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
     "leader_elected": (Level.INFO, "This node has won a shard's election; `reason` says why there was one."),
     "leader_handing_over": (Level.INFO, "This node asks another one `to` lead a shard, for this `reason`."),
     "leader_stepped_down": (Level.WARNING, "This node has stopped leading a shard, and knows no successor."),
-    "shard_time_resumed": (Level.INFO, "All voters of a shard were down: its time has advanced by their wall clocks."),
+    "shard_time_resumed": (
+        Level.INFO,
+        "All up-to-date voters of a shard were down: its time has advanced by wall clocks.",
+    ),
     "membership_changed": (Level.INFO, "A configuration of a group was committed."),
     "stranger_refused": (Level.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (Level.ERROR, "A bug: a request failed with INTERNAL. Please report it."),

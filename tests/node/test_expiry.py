@@ -316,12 +316,17 @@ def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes)
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_estimate_of_a_voter_that_lacks_entries_does_not_count(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its clock ran fast before the put that it has missed."""
+@pytest.mark.parametrize("set_ms", [0, DAY_MS])
+def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, set_ms: int
+) -> None:
+    """Its clock ran fast before the put that it has missed. Nor do wall clocks count, while another voter has kept the time."""
     put(nodes, HOUR_MS)
     nodes[3].clock.advance_ms(5_000)
     monkeypatch.setattr(nodes[3].engine, "on_messages", lambda *_: None)
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for node in nodes:
+        node.clock.jump_wall_ms(set_ms)
     nodes[2].crash()
     nodes[2].start()
     nodes.make_leader(nodes[2])
