@@ -192,7 +192,7 @@ def reason_of(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     reason = (error.reason or str(error)).replace("_", " ").lower()
-    if reason in ("wrong version number", "http request"):
+    if reason in ("wrong version number", "packet length too long", "http request"):
         return "it does not speak TLS"
     _, is_alert, theirs = reason.partition(" alert ")
     return f"it refuses this node's certificate or TLS: {theirs}" if is_alert else reason

@@ -142,8 +142,12 @@ async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -
         assert two.messages == []
 
 
-async def test_plain_dialer_at_a_tls_port_is_refused(directory: Path) -> None:
-    """One side configured, the other forgotten."""
+@pytest.mark.parametrize("checksum", [0, 0x80030316], ids=["no version of TLS", "like a long record"])
+async def test_plain_dialer_at_a_tls_port_is_refused(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, checksum: int
+) -> None:
+    """One side configured, the other forgotten. A frame begins with its checksum, which OpenSSL takes for a header."""
+    monkeypatch.setattr("raftcache.transport.frames.crc32c", lambda *_: checksum)
     async with rig() as net:
         one = await net.node(1)
         two = await net.node(2, tls=peer_tls(files(directory, "node-two")))
