@@ -50,7 +50,7 @@ class WalConfig:
     """Zero-filling one takes 10 to 20 ms of a disk; at 100 MB/s of log a segment lasts six times that. (etcd: 64 MB.)"""
     batch_bytes_max: int = 4 << 20
     """More than this in one `write` becomes several batches (one entry is never divided)."""
-    cache_bytes_max: int = 64 << 20
+    cache_bytes_max: int = 16 << 20
     """Recent entries kept in memory, of all replicas together: what a follower a little behind is served from."""
     pinned_bytes_max: int = 256 << 20
     """Past it, entries that hold the oldest segment are written again further on, where the rest is small."""
