@@ -97,7 +97,8 @@ def plain_puts(data: bytes) -> Puts | None:
     key_at = key_end = value_at = value_end = size = ttl_ms = 0
     try:
         while at < end:
-            if not (head and data.startswith(head, at) and data.startswith(between, at + key_end)):
+            # Compiled, slices are faster than `startswith`.
+            if not (head and data[at : at + key_at] == head and data[at + key_end : at + value_at] == between):
                 if data[at] != _OPERATION:
                     return None
                 length, operation_at = _number(data, at + 1)
