@@ -49,7 +49,7 @@ def comparison_cores(keys: list[bytes]) -> float:
         shard.one(Put(b"k", VALUE), SessionStamp(shard.open(), 1, 1))
     machine, began = shard.machine, time.process_time()
     for _ in range(ANSWERS):
-        _answer = machine.record_count, machine.state_hash, machine.table_hashes(), machine.table.hashes.sums()
+        _answer = machine.record_count, machine.state_hash, machine.table_hashes(), machine.table.hashes.short_hashes()
     return (time.process_time() - began) / ANSWERS / (COMPARE_EVERY_TICKS * Config().raft.tick_ms / 1000)
 
 

@@ -35,6 +35,7 @@ from raftcache.kv.layout import (
     decode_record,
     encode_lifetime,
     expiry_of,
+    hash_of,
     lease_of,
     seal,
 )
@@ -46,17 +47,16 @@ from raftcache.kv.ranking import Ranking
 from raftcache.kv.results import Failure, KeyEntry, PutManyResult
 from raftcache.kv.slot_order import IDLE_TICKS_MAX, SlotOrder
 from raftcache.kv.slots import SLOT_COUNT, slot_of
-from raftcache.kv.state_hash import PAGE_SLOTS, StateHash
+from raftcache.kv.state_hash import StateHash
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
+"""Looked up once, as are the next: a node spends most of its CPU time in this file."""
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
 _unpack_past: Final = Struct(">2x8s8xQ").unpack_from
 """`RECORD_HEAD` for an overwrite, which needs only the version as a number."""
-_number: Final = int.from_bytes
-"""Looked up once: a node spends most of its CPU time in this file."""
 
 
 class KeyTable:
@@ -274,13 +274,19 @@ class KeyTable:
         lifetime, flags, after_head = FOREVER, 0, b""
         revision: int = self.revision + 1
         refused: list[int] = []
+        record_keys = [prefix + key for key in keys]
+        if slots is None:
+            slots = [slot_of(key) for key in keys]
+        if len(keys) > 1:
+            self.records.prefetch(record_keys)
+            self.hashes.prefetch(slots)
         for position, key in enumerate(keys):
-            slot = slot_of(key) if slots is None else slots[position]
+            slot = slots[position]
             if not owned[slot]:
                 refused.append(position)
                 continue
             self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
-            record_key, value = prefix + key, values[position]
+            record_key, value = record_keys[position], values[position]
             old = self._verified(record_key)
             if value is None:
                 self._replace(ChangeKind.DELETED, namespace, key, record_key, slot, old, None)
@@ -375,18 +381,17 @@ class KeyTable:
         new: bytes | None,
     ) -> None:
         """Replace the verified record `old` by `new`; None: absent."""
-        page, at = self.hashes.touch(slot // PAGE_SLOTS), slot % PAGE_SLOTS
+        tally = self.hashes.touch(slot)
         used = self.usage.get(namespace)
         if used is None:
             used = self.usage[namespace] = Usage()
-        total, added, old_expiry_ms, new_expiry_ms = page.sums[at], 0, 0, 0
-        old_lease = new_lease = 0
+        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
         if old is None:
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
             self.fingerprints.add(record_key)
             added = 1
         else:
-            total -= _number(old[-HASH_BYTES:])
+            tally.subtract(old)
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
                 old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
@@ -397,16 +402,14 @@ class KeyTable:
                 activity.evictions += kind is ChangeKind.EVICTED
                 activity.expirations += kind is ChangeKind.EXPIRED
         else:
-            total += _number(new[-HASH_BYTES:])
+            tally.add(new)
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
         if self.audited_to and record_key < self.audited_to:
-            self.audited_sum += total - page.sums[at]
-        page.sums[at] = total
+            self.audited_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
         self.records.set(record_key, new)
         if added:
-            page.counts[at] += added
             used.keys += added
             if namespace in self.slot_orders:
                 self.slot_orders[namespace].note(key, exists=added > 0)

@@ -49,7 +49,6 @@ from raftcache.kv.layout import (
     TABLE_DATA,
     data_prefix,
     decode_record,
-    hash_of,
     table_end,
 )
 from raftcache.kv.lifetime import TTL_MS_MAX
@@ -193,7 +192,7 @@ class Machine:
         hashes = StateHash()
         for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
             entry = decode_record(record_key, record)
-            hashes.change(slot_of(entry.key), count=1, hash_delta=hash_of(record))
+            hashes.touch(slot_of(entry.key)).add(record)
             revision = max(revision, entry.mod_revision)
         hashes.flush(records)
         SessionLimits.of(limits or KvLimits()).store(records)

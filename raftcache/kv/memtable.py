@@ -119,6 +119,15 @@ class Memtable:
             return self.frozen[key]
         return self.stored.get(key)
 
+    def prefetch(self, keys: list[bytes]) -> None:
+        """Brings the recent records of these keys into the processor's caches. Changes nothing.
+
+        A lookup is four cache misses in a row. In loops as short as these the processor waits for those of several keys at once.
+        """
+        for record in [self.active.get(key) for key in keys]:
+            if record:
+                _ = record[-1]
+
     def put(self, key: bytes, value: bytes) -> None:
         """Write a record."""
         self.set(key, value)

@@ -28,8 +28,9 @@ PAGE_SLOTS: Final = 64
 PAGE_VERSION = 1
 _PAGE = Struct(">B" + "Q16s" * PAGE_SLOTS)
 """A version, then for each slot its count of records and the sum of their hashes."""
-_SLOT = Struct(">Q16s")
+_SLOT = Struct(">Q12sI")
 """One slot of a page."""
+_LOW_BITS: Final = 0xFFFF_FFFF
 _EMPTY_PAGE = bytes([PAGE_VERSION]) + bytes(_PAGE.size - 1)
 
 assert SLOT_COUNT % PAGE_SLOTS == 0, f"{SLOT_COUNT} slots do not fill pages of {PAGE_SLOTS}"
@@ -37,72 +38,116 @@ assert SLOT_COUNT // PAGE_SLOTS <= 1 << 16, "a page's number has two bytes in it
 
 
 @dataclass(slots=True)
-class Page:
-    """`PAGE_SLOTS` neighbouring slots. Lists, because a dict of all slots costs each write three cache misses more."""
+class Tally:
+    """The records of one slot: their number, and the sums of the high and of the low 32 bits of their hashes.
 
-    counts: list[int]
-    """Records in each slot."""
-    sums: list[int]
-    """Of their hashes, *not* yet reduced modulo 2^128."""
+    Compiled, halves are added as machine words; a sum of whole hashes would be a new object for each write.
+    """
+
+    count: int = 0
+    high: int = 0
+    low: int = 0
+
+    def add(self, record: bytes) -> None:
+        """A sealed record has come."""
+        self.count += 1
+        self.high += _u32(record, -8)
+        self.low += _u32(record, -4)
+
+    def subtract(self, record: bytes) -> None:
+        """A verified record has gone."""
+        self.count -= 1
+        self.high -= _u32(record, -8)
+        self.low -= _u32(record, -4)
+
+    def hash(self) -> int:
+        """The sum of the whole hashes, modulo 2^128."""
+        return ((self.high << 32) + self.low) & HASH_MASK
+
+
+@dataclass(slots=True)
+class Page:
+    """`PAGE_SLOTS` neighbouring slots."""
+
+    tallies: list[Tally]
+    touched: bool = False
+    """Whether it has changed since the last flush began."""
 
 
 class StateHash:
-    """Counts and sums per slot. The hot path of `KeyTable` changes the page that `touch` gives it."""
+    """Counts and sums per slot. Writers change the `Tally` that `touch` gives them."""
 
     def __init__(self) -> None:
-        self._pages: dict[int, Page] = {}
-        """By number. Pages that were never written are absent."""
-        self._touched: dict[int, Page] = {}
-        """Those that changed since the last flush began."""
-        self._frozen: dict[int, Page] = {}
+        self._pages: list[Page | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
+        """By number; None: never written."""
+        self._frozen: dict[int, list[Tally]] = {}
         """What that flush still has to write. Nobody changes them."""
         self._stored: dict[int, None] = {}
         """Pages that are in the records. A dict, because sets have no order."""
 
-    def touch(self, number: int) -> Page:
-        """A page that may be changed until the next flush begins."""
-        page = self._touched.get(number)
+    def touch(self, slot: int) -> Tally:
+        """The tally of a slot, which may be changed until the next flush begins."""
+        number = slot // PAGE_SLOTS
+        page = self._pages[number]
         if page is None:
-            before = self._pages.get(number) or Page([0] * PAGE_SLOTS, [0] * PAGE_SLOTS)
-            page = self._pages[number] = self._touched[number] = Page(before.counts.copy(), before.sums.copy())
-        return page
+            page = self._pages[number] = Page([Tally() for _ in range(PAGE_SLOTS)])
+        if not page.touched:
+            page.touched = True
+            if number in self._frozen:
+                self._frozen[number] = [Tally(tally.count, tally.high, tally.low) for tally in page.tallies]
+        return page.tallies[slot % PAGE_SLOTS]
 
-    def change(self, slot: int, *, count: int, hash_delta: int) -> None:
-        """Account for records that came, went or changed in `slot`."""
-        page = self.touch(slot // PAGE_SLOTS)
-        page.counts[slot % PAGE_SLOTS] += count
-        page.sums[slot % PAGE_SLOTS] += hash_delta
+    def prefetch(self, slots: list[Slot]) -> None:
+        """Brings their tallies into the processor's caches, as `Memtable.prefetch` does records."""
+        for slot in slots:
+            if (page := self._pages[slot // PAGE_SLOTS]) is not None:
+                _ = page.tallies[slot % PAGE_SLOTS]
+
+    def _written(self) -> list[tuple[int, Page]]:
+        return [(number, page) for number, page in enumerate(self._pages) if page is not None]
 
     def total(self) -> int:
         """The hash of all slots."""
-        return sum([sum(page.sums) for page in self._pages.values()]) & HASH_MASK
+        high = low = 0
+        for _, page in self._written():
+            for tally in page.tallies:
+                high += tally.high
+                low += tally.low
+        return Tally(0, high, low).hash()
 
     def record_count(self) -> int:
         """The records of all slots."""
-        return sum([sum(page.counts) for page in self._pages.values()])
+        count = 0
+        for _, page in self._written():
+            for tally in page.tallies:
+                count += tally.count
+        return count
 
     def counts(self) -> dict[int, int]:
         """Slot -> records in it, of the slots that have any."""
         return {
-            number * PAGE_SLOTS + at: count
-            for number, page in self._pages.items()
-            for at, count in enumerate(page.counts)
-            if count
+            number * PAGE_SLOTS + at: tally.count
+            for number, page in self._written()
+            for at, tally in enumerate(page.tallies)
+            if tally.count
         }
 
-    def sums(self) -> dict[int, list[int]]:
-        """A copy of `Page.sums`, by the number of the page."""
-        return {number: page.sums.copy() for number, page in self._pages.items()}
+    def short_hashes(self) -> dict[int, list[int]]:
+        """The low 32 bits of each slot's hash, by the number of its page."""
+        return {number: [tally.low & _LOW_BITS for tally in page.tallies] for number, page in self._written()}
 
     def of(self, slot: Slot) -> tuple[int, int]:
         """Count and hash of one slot."""
-        page, at = self._pages.get(slot // PAGE_SLOTS), slot % PAGE_SLOTS
-        return (0, 0) if page is None else (page.counts[at], page.sums[at] & HASH_MASK)
+        page = self._pages[slot // PAGE_SLOTS]
+        tally = Tally() if page is None else page.tallies[slot % PAGE_SLOTS]
+        return tally.count, tally.hash()
 
     def begin_flush(self) -> None:
         """From here on `flush_some` writes the touched pages as they are now."""
         assert not self._frozen, "the pages of the flush before are not written yet"
-        self._frozen, self._touched = self._touched, {}
+        for number, page in self._written():
+            if page.touched:
+                self._frozen[number], page.touched = page.tallies, False
 
     def flush_some(self, records: Records, most: int) -> bool:
         """Write the next pages, at most so many; whether none is left. A page without records is deleted, so that records depend on
@@ -131,7 +176,7 @@ class StateHash:
         inserted before them, which leaves LMDB's pages a quarter full."""
         for number in self._stored:
             records.delete(page_key(number))
-            self.touch(number)
+            self.touch(number * PAGE_SLOTS)
         self._stored.clear()
 
     @staticmethod
@@ -145,24 +190,29 @@ class StateHash:
             page = int.from_bytes(key[1:], "big")
             if body[0] != PAGE_VERSION or len(body) != _PAGE.size or page >= SLOT_COUNT // PAGE_SLOTS or len(key) != 3:
                 raise damaged(key, record, "is no page of hashes")
-            slots = list(_SLOT.iter_unpack(body[1:]))
             state._stored[page] = None
-            state._pages[page] = Page([count for count, _ in slots], [int.from_bytes(total) for _, total in slots])
+            slots = _SLOT.iter_unpack(body[1:])
+            state._pages[page] = Page([Tally(count, int.from_bytes(high), low) for count, high, low in slots])
         return state
 
 
-def _encode(number: int, page: Page) -> bytes:
+def _u32(data: bytes, at: int) -> int:
+    """Big-endian. Compiled, this takes a quarter of the time of `struct` or `int.from_bytes`."""
+    return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
+
+
+def _encode(number: int, tallies: list[Tally]) -> bytes:
     """All slots of the page at once: one by one, 16,384 slots would block the event loop for 30 ms."""
-    sums = [total & HASH_MASK for total in page.sums]
-    if min(page.counts) <= 0:
-        for slot, (count, total) in enumerate(zip(page.counts, sums, strict=True), number * PAGE_SLOTS):
+    counts, sums = [tally.count for tally in tallies], [tally.hash() for tally in tallies]
+    if min(counts) <= 0:
+        for slot, (count, total) in enumerate(zip(counts, sums, strict=True), number * PAGE_SLOTS):
             if count < 0 or (total and not count):
                 raise Corruption(
                     f"slot {slot} has {count} records, and their hash is {total:#x}: what was replaced or deleted was not what "
                     "had been written; this replica rebuilds from checkpoint and log, or from its peers"
                 )
     hashes = [total.to_bytes(HASH_BYTES, "big") for total in sums]
-    return _PAGE.pack(PAGE_VERSION, *chain.from_iterable(zip(page.counts, hashes, strict=True)))
+    return _PAGE.pack(PAGE_VERSION, *chain.from_iterable(zip(counts, hashes, strict=True)))
 
 
 def page_key(page: int) -> bytes:

@@ -16,7 +16,6 @@ from raftcache.kv.layout import (
     TABLE_META,
     TABLE_SESSIONS,
     decode_record,
-    hash_of,
     unseal,
 )
 from raftcache.kv.meta import META_KEYS, Inventory, Ownership, SessionLimits, State, StoredConfiguration, count_usage
@@ -64,7 +63,7 @@ def verify(records: Records) -> Verification:
         try:
             if table == TABLE_DATA:
                 entry = decode_record(key, record)
-                actual.change(slot_of(entry.key), count=1, hash_delta=hash_of(record))
+                actual.touch(slot_of(entry.key)).add(record)
                 revision_max = max(revision_max, entry.mod_revision)
             elif table in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
                 unseal(key, record)

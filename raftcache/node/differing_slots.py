@@ -34,7 +34,7 @@ class DifferingSlots:
 
     def keep(self, machine: Machine) -> None:
         """This state is being compared."""
-        self._kept[machine.shard] = machine.applied_index, machine.table.hashes.sums()
+        self._kept[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
 
     def on_asked(self, payload: bytes) -> bytes:
         """The answer to `KIND_SLOT_HASHES`; empty if they are not kept."""
@@ -43,8 +43,8 @@ class DifferingSlots:
         if kept is None or kept[0] != index:
             return b""
         hashes = [0] * SLOT_COUNT
-        for page, sums in kept[1].items():
-            hashes[page * PAGE_SLOTS : (page + 1) * PAGE_SLOTS] = [total & 0xFFFFFFFF for total in sums]
+        for page, short_hashes in kept[1].items():
+            hashes[page * PAGE_SLOTS : (page + 1) * PAGE_SLOTS] = short_hashes
         return _HASHES.pack(*hashes)
 
     def report(self, shard: ShardId, index: Index, members: list[ReplicaId], deadline_ns: int) -> None:

@@ -10,7 +10,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.feature_level import CACHE
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.kv.footprint import record_footprint
-from raftcache.kv.layout import DEFAULT_PREFIX, RECORD_HEAD, hash_of, seal
+from raftcache.kv.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import GetResult, OpenSession, Result, SessionResult, SessionStamp
 from raftcache.kv.slots import slot_of
@@ -33,7 +33,9 @@ def alter(machine: Machine) -> None:
     wrong = seal(record_key, record[: RECORD_HEAD.size] + b"wrong")
     keys.records.put(record_key, wrong)
     keys.usage[0].record_bytes += record_footprint(len(KEY), wrong) - record_footprint(len(KEY), record)
-    keys.hashes.change(slot_of(KEY), count=0, hash_delta=hash_of(wrong) - hash_of(record))
+    tally = keys.hashes.touch(slot_of(KEY))
+    tally.subtract(record)
+    tally.add(wrong)
 
 
 def machine_of(node: Node) -> Machine:
@@ -159,7 +161,7 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
     """With the third away there is no majority: both recount, and the damaged one comes back from its own checkpoint and log."""
     nodes, leader, followers = written()
     followers[0].crash()
-    machine_of(leader)._keys.hashes.change(slot_of(KEY), count=0, hash_delta=1)
+    machine_of(leader)._keys.hashes.touch(slot_of(KEY)).low += 1
     nodes.until(lambda: "state_lost" in leader.observer.names(), "the damage to be found", 2 * ROUND)
     nodes.until(nodes.level, "the two to be level", 2 * ROUND)
     assert "state_lost" not in followers[1].observer.names()
@@ -170,7 +172,7 @@ def test_recount_waits_for_room_on_the_disk() -> None:
     """A replica that cannot write a checkpoint when it is asked recounts later, and serves no damaged state until chance finds it."""
     nodes, leader, followers = written()
     followers[0].crash()
-    machine_of(followers[1])._keys.hashes.change(slot_of(KEY), count=0, hash_delta=1)
+    machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
     followers[1].disk_free = 0
     nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
     nodes.tick(ROUND)
