@@ -9,6 +9,9 @@ import socket
 import ssl
 from collections.abc import Iterator
 
+NOT_TLS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
+"""OpenSSL's reasons for bytes of another protocol."""
+
 
 class Handshake(ssl.SSLObject):
     """The TLS side of one connection."""
@@ -72,7 +75,7 @@ def why_not_connected(error: BaseException, *, us: str, them: str) -> str:
     alert = (getattr(error, "reason", None) or "").lower().partition("_alert_")[2].replace("_", " ")
     if "certificate" in alert or alert == "unknown ca":
         return f"{them} refuses {us}'s certificate: {alert}"
-    if getattr(error, "reason", None) in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):
+    if getattr(error, "reason", None) in NOT_TLS:
         return f"{them} does not speak TLS on that port"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: nobody listens there"

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Self
 
 from raftcache.addresses import format_address
-from raftcache.handshakes import Handshake, TellingContext, alert_of
+from raftcache.handshakes import NOT_TLS, Handshake, TellingContext, alert_of
 
 SILENT_SECONDS = 10
 """Who connects and says nothing stays in the kernel for about so long, beside the queue of those who speak."""
@@ -191,9 +191,9 @@ def reason_of(error: ssl.SSLError) -> str:
     """Why a handshake failed, as seen from here: in OpenSSL's words where they say it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
-    reason = (error.reason or str(error)).replace("_", " ").lower()
-    if reason in ("wrong version number", "packet length too long", "http request"):
+    if error.reason in NOT_TLS:
         return "it does not speak TLS"
+    reason = (error.reason or str(error)).replace("_", " ").lower()
     _, is_alert, theirs = reason.partition(" alert ")
     return f"it refuses this node's certificate or TLS: {theirs}" if is_alert else reason
 

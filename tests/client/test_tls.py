@@ -91,6 +91,7 @@ def test_who_is_not_trusted_is_not_talked_to(endpoint: str, tls: Tls, tmp_path: 
         ("SSLV3_ALERT_CERTIFICATE_EXPIRED", "the node refuses this client's certificate: certificate expired"),
         ("TLSV1_ALERT_PROTOCOL_VERSION", "as OpenSSL says it"),
         ("WRONG_VERSION_NUMBER", "the node does not speak TLS on that port"),
+        ("PACKET_LENGTH_TOO_LONG", "the node does not speak TLS on that port"),
         (None, "as OpenSSL says it"),
     ],
 )
