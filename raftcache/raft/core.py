@@ -354,7 +354,7 @@ class Raft:
         # As for any read, `commit` must be the group's. And who does not check quorums promises nothing.
         if self._successor_called or not self.config.check_quorum or not self.committed_in_own_term():
             return 0
-        round_ns = self._answered_position()
+        round_ns = self.led_at_ns()
         return round_ns + self.config.lease_ns if round_ns else 0
 
     def led_at_ns(self) -> int:
