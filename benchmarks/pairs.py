@@ -3,7 +3,7 @@
 A shared machine changes its speed within minutes, by more than most changes of the code do. So both sides take short turns, and
 the result is the mean ratio of neighbouring turns, with its 95 % confidence interval. Both sides must be the same kind of build.
 
-    --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart
+    --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart, new keys
     without it     variants of one load in this tree: a batch under a session beside one without, a put with a TTL beside a plain one
 """
 
@@ -31,8 +31,7 @@ LAG_TURN_SECONDS = 3.0
 BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_TURN = 100, 8, 400
 """Within `limits.session_window`."""
 RESTART_KEYS = 300_000
-SLOW_PAIRS = 6
-"""Of the measurements whose turn takes seconds."""
+NEW_KEYS = 1_000_000
 
 Turn = Callable[[], float]
 """Measures once. Less is better."""
@@ -82,7 +81,7 @@ def cpu_us(
 # --- Two trees ------------------------------------------------------------------------------------------------------
 
 
-def trees(old: Raftcache, new: Raftcache, count: int, *, cpu_only: bool) -> None:
+def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> None:
     """What a change must not make worse."""
     loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
 
@@ -92,10 +91,10 @@ def trees(old: Raftcache, new: Raftcache, count: int, *, cpu_only: bool) -> None
     for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
         what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
         both(what, count, cpu_us, path, loads[path], outstanding)
-    if cpu_only:
+    if not slow_count:
         return
-    both("mean lag of the event loops, puts at 256, ms", SLOW_PAIRS, _lag_ms, loads[PUT])
-    both("kill -9 of the leader to the next write, s", SLOW_PAIRS, _failover_seconds)
+    both("mean lag of the event loops, puts at 256, ms", slow_count, _lag_ms, loads[PUT])
+    both("kill -9 of the leader to the next write, s", slow_count, _failover_seconds)
 
 
 def _lag_ms(system: Raftcache, puts: Requests) -> float:
@@ -150,7 +149,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--old", type=Path, metavar="TREE", help="a directory with another `raftcache` package in it")
     parser.add_argument("--pairs", type=int, default=20, help="of each short measurement (default 20)")
-    parser.add_argument("--cpu-only", action="store_true", help="leave out lag, failover and restart")
+    parser.add_argument("--slow-pairs", type=int, default=6, help="of those that take seconds (default 6; 0: none)")
     options = parser.parse_args()
     numbers = itertools.count()
     with scratch_directory(TOP / "build") as scratch:
@@ -166,12 +165,19 @@ def main() -> None:
                 variants(system, options.pairs)
             return
         with filled(options.old.resolve(), KEYS) as old, filled(None, KEYS) as new:
-            trees(old, new, options.pairs, cpu_only=options.cpu_only)
-        if options.cpu_only:
+            trees(old, new, options.pairs, slow_count=options.slow_pairs)
+        if not options.slow_pairs:
             return
         with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:
             turns = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
-            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", SLOW_PAIRS, *turns)
+            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", options.slow_pairs, *turns)
+
+        def new_keys_seconds(tree: Path | None) -> float:
+            with filled(tree, 0) as system:
+                return fill(system, random.Random(SEED).sample(keys_of(NEW_KEYS), NEW_KEYS)).seconds
+
+        turns = [partial(new_keys_seconds, tree) for tree in (options.old.resolve(), None)]
+        compare(f"{NEW_KEYS:,} new keys in random order, s", options.slow_pairs, *turns)
 
 
 if __name__ == "__main__":
