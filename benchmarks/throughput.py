@@ -224,13 +224,17 @@ def batches(system: System, plan: Plan) -> None:
     """10 and 100 puts in a request; for raftcache 100 also as a stream."""
     path = batch_path(system)
     for operations, outstanding in BATCHES:
-        bodies = [(0, framed(batch_message(system, keys))) for keys in _batches_of_keys(operations)]
-        requests = itertools.cycle(bodies)
+        requests = batch_requests(system, operations)
         unary(system, plan, "", path, requests, outstanding, seconds=plan.warm_up_seconds)
         load = f"batches of {operations} puts"
         unary(system, plan, load, path, requests, outstanding, operations=operations, writes=True)
     if isinstance(system, Raftcache):
         _stream(system, plan)
+
+
+def batch_requests(system: System, operations: int) -> Requests:
+    """Batches of so many puts of random keys, without end."""
+    return itertools.cycle([(0, framed(batch_message(system, keys))) for keys in _batches_of_keys(operations)])
 
 
 def batch_path(system: System) -> str:
