@@ -310,7 +310,7 @@ class Raft:
         5,
         100,
         about="T: a follower that hears no leader for T to 2T-1 ticks starts an election (etcd: 1 s). At least five heartbeats,\n"
-        "so that one lost message starts none.",
+        "so that one lost message starts none. However short T is, no node votes within 500 ms of hearing a leader.",
     )
     entry_bytes_max: int = _size(
         1 * MIB,

@@ -37,7 +37,7 @@ def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Rep
 
 
 def uneven_timeouts(info: ClusterInfo) -> list[str]:
-    """A problem where nodes have different election timeouts: a leader's lease would outlast what the voters promise."""
+    """A problem where nodes have different election timeouts. In release 0.2.0 a lease would outlast what voters promise."""
     timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
     if len(set(timeouts.values())) <= 1:
         return []

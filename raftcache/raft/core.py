@@ -82,6 +82,8 @@ from raftcache.raft.reads import ForwardedReads, ReadQueue
 
 CLOCK_DRIFT_PERCENT_MAX = 10
 """By how much the clocks of two replicas may differ in speed. Real ones do by 0.1 % at most (NTP corrects by up to 500 ppm)."""
+PROMISE_NS_MIN = 500_000_000
+"""What every voter promises, and all that a lease relies on: a leader cannot know the settings with which a voter restarts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +95,7 @@ class RaftConfig:
     """T: a follower campaigns after T to 2T-1 silent ticks, a leader without a quorum steps down after T."""
     heartbeat_ticks: int = 1
     tick_ns: int = 100_000_000
-    """How long a tick is to last. The same on all replicas, like the election timeout: they rely on each other's."""
+    """How long a tick is to last."""
     append_bytes_max: int = 1 << 20
     """Entries per Append; a single larger entry still passes."""
     inflight_messages_max: int = 256
@@ -113,14 +115,14 @@ class RaftConfig:
     """Reads that wait for an answer, at the leader or here."""
 
     @property
-    def election_timeout_ns(self) -> int:
+    def promise_ns(self) -> int:
         """For so long a voter that has heard a leader votes for nobody else."""
-        return self.election_timeout_ticks * self.tick_ns
+        return max(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN)
 
     @property
     def lease_ns(self) -> int:
-        """For so long a leader relies on it."""
-        return self.election_timeout_ns * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
+        """For so long a leader relies on it. Voters of release 0.2.0 promise their election timeout, however short."""
+        return min(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
     def __post_init__(self) -> None:
         assert self.replica > 0, self.replica
@@ -349,7 +351,7 @@ class Raft:
     def lease_ends_ns(self) -> int:
         """Leader: until when certainly nobody else is elected; 0 without a lease.
 
-        Thesis §6.4.1: a majority answered a round of heartbeats, and none of them votes within an election timeout of it.
+        Thesis §6.4.1: a majority answered a round of heartbeats, and none of them votes within its `promise_ns` of it.
         """
         # As for any read, `commit` must be the group's. And who does not check quorums promises nothing.
         if self._successor_called or not self.config.check_quorum or not self.committed_in_own_term():
@@ -795,12 +797,12 @@ class Raft:
         return True
 
     def _hears_a_leader(self) -> bool:
-        """Whether this replica must not vote: it leads, or may have heard a leader within the last election timeout.
+        """Whether this replica must not vote: it leads, or may have heard a leader within `promise_ns`.
 
         Leaders rely on it (`lease_ends_ns`), so a new term does not end it.
         """
         return self.config.check_quorum and (
-            self.role is Role.LEADER or self._now_ns - self._heard_ns < self.config.election_timeout_ns
+            self.role is Role.LEADER or self._now_ns - self._heard_ns < self.config.promise_ns
         )
 
     def _answer_lower(self, message: Message) -> None:

@@ -6,10 +6,10 @@ import pytest
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.feature_level import BASE, NEWEST
-from raftcache.kv.operations import GetResult
+from raftcache.kv.operations import GetResult, WriteResult
 from raftcache.node.directory import ClusterSettings, Directory, with_feature_level, with_setting
 from raftcache.raft.messages import Heartbeat
-from tests.node.nodes import Node, Nodes, administer
+from tests.node.nodes import SHARD, Node, Nodes, administer
 
 
 def switch(nodes: Nodes, value: str, *, asked: int = 1) -> str:
@@ -104,3 +104,30 @@ def test_leases_need_the_same_election_timeout_everywhere() -> None:
     with pytest.raises(PreconditionFailed, match=r"different election timeouts \(n1 \d+ ms, n2 \d+ ms, n3 \d+ ms\)"):
         switch(nodes, "on")
     assert "read-leases is off in the whole cluster" == switch(nodes, "off")
+
+
+@pytest.mark.parametrize("election_timeout_ticks", [3, 5])
+def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:
+    """The lease rests on that voter alone, and another one campaigns at every tick (TiKV #9728)."""
+    nodes = Nodes(3, sleep_after_ticks=0)
+    leader = nodes.make_leader(nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node])
+    rival, voter = [node for node in nodes if node is not leader]
+    switch(nodes, "on")
+    nodes.put(leader, b"k", b"old")
+    voter.stop()
+    voter.settings = replace(nodes.settings, election_timeout_ticks=election_timeout_ticks)
+    voter.start()
+    nodes.tick(10)
+    nodes.cut(leader, rival)
+    nodes.tick(25)
+    nodes.isolate(leader)
+
+    def elected() -> bool:
+        rival.replica().raft.campaign(rival.clock.monotonic_ns())
+        rival.engine.agenda.touch(rival.replica())
+        nodes.run()
+        return rival.leads() or voter.leads()
+
+    nodes.until(elected, "a successor")
+    assert isinstance(nodes.put(rival if rival.leads() else voter, b"k", b"new").result, WriteResult)
+    assert not [reply for reply in nodes.get(leader, b"k").replies if isinstance(reply.result, GetResult)]

@@ -4,13 +4,14 @@ import pytest
 
 from raftcache.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
+from raftcache.raft.core import RaftConfig
 from raftcache.raft.messages import Heartbeat, HeartbeatReply, RequestVote, Role, TimeoutNow, VoteReply
 from tests.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
 TIMEOUT_NS = ELECTION_TICKS * TICK_NS
-LEASE_NS = TIMEOUT_NS * 9 // 10
-"""A tenth less: the voters' clocks may be faster than the leader's."""
+LEASE_NS = 450_000_000
+"""A tenth less than every voter promises: their clocks may be faster than the leader's."""
 
 
 def answer(shell: Shell, *peers: int) -> int:
@@ -36,6 +37,16 @@ def test_lease_begins_when_the_answered_round_left() -> None:
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
     answer(shell)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS, "nobody answered the second round"
+
+
+def test_no_lease_outlasts_a_promise_whatever_the_settings() -> None:
+    """Of the shortest to the longest timeouts that a node accepts, and with a voter's clock that is a tenth faster."""
+    configs = [
+        RaftConfig(ONE, election_timeout_ticks=ticks, tick_ns=tick_ms * 1_000_000)
+        for ticks in (5, 10, 100)
+        for tick_ms in (5, 100, 1_000)
+    ]
+    assert max(config.lease_ns for config in configs) * 1.1 < min(config.promise_ns for config in configs)
 
 
 def test_lease_needs_a_majority_of_the_voters() -> None:
