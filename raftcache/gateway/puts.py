@@ -14,6 +14,7 @@ Rules of this file:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from raftcache.edge.handlers import Call
@@ -154,7 +155,7 @@ class PutBatch:
         if failure is not None and self._puts.sessions and not isinstance(positions, tuple) and _is_for_each(failure):
             if failure.metadata == ONE_BY_ONE:
                 self._proposed.update(positions)
-            return [self._single(position) for position in positions]
+            return self._singles(positions)
         if failure is not None and not self._proposed.isdisjoint(positions):
             failure = _of_second_attempt(failure)
         if failure is not None:
@@ -178,12 +179,20 @@ class PutBatch:
     def _take_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
         """Notes a final refusal; without one, returns a request for each put."""
         if failure is None or failure.reason == Unavailable.reason:
-            return [self._single(position) for position in positions]
+            return self._singles(positions)
         refusal = _error_result(error_of(failure.reason, failure.message), shard)
         for position in positions:
             self._results[position] = refusal
         self._remaining -= len(positions)
         return []
+
+    def _singles(self, positions: Sequence[int]) -> list[Request]:
+        """A request for each put. Those that share a slot are `ordered`, as in `order.py`: a retry could overtake."""
+        requests = [self._single(position) for position in positions]
+        puts_by_slot = Counter([request.slot for request in requests])
+        for request in requests:
+            request.ordered = puts_by_slot[request.slot] > 1
+        return requests
 
     def _single(self, position: int) -> Request:
         puts = self._puts

@@ -15,6 +15,7 @@ from raftcache.kv.limits import KvLimits
 from raftcache.kv.namespaces import Eviction
 from raftcache.kv.operations import Put, PutMany
 from raftcache.kv.slots import slot_of
+from raftcache.node.allotting import Allotting
 from raftcache.node.api import NamespaceInfo, ReplySink, Request
 from raftcache.node.kinds import KIND_NAMESPACES
 from raftcache.node.namespace_list import NAMESPACES_MAX, NamespaceChange, first_namespaces
@@ -110,6 +111,20 @@ def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool)
     cluster.requests.clear()
     assert [""] * share + [FULL] * 2 == cluster.fill(share + 2, session=session)
     assert isinstance(cluster.requests[0].operation, PutMany)
+
+
+def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The shard refuses the batch, and each put is sent again. They fill two entries, whose retries must not pass each other."""
+    cluster, large = Cluster(), bytes(600_000)
+    puts = [{"key": b"{t}k", "value": large}, {"key": b"{t}other", "value": large}, {"key": b"{t}k", "value": b"last"}]
+    with monkeypatch.context() as patch:
+        patch.setattr(Allotting, "tick", lambda self: None)
+        administer(cluster.nodes, cluster.node.administration.namespaces.create("late", NamespaceChange()))
+    results = cluster.call("Batch", operations=[{"put": put} for put in puts], namespace="late").results
+    revisions = [result.put.header.revision for result in results if result.put.succeeded]
+    assert sorted(revisions) == revisions
 
 
 def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
