@@ -137,7 +137,8 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
         "log.format=json",
         *cluster.settings,
     ]
-    command = [sys.executable, "-m", "raftcache.cli", "serve", "--ready-file", str(ready_file)]
+    # -P: the working directory must not decide which code runs. In a clone it would be the interpreted build.
+    command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--ready-file", str(ready_file)]
     for setting in settings:
         command += ["--set", setting]
     with cluster.log(node).open("ab") as log:

@@ -422,3 +422,15 @@ def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> 
     done = subprocess.run(command, capture_output=True, text=True, env=cluster.environ, timeout=SECONDS, check=False)
     assert (Exit.FAILURE, "") == (done.returncode, done.stdout)
     assert "raftcache: " in done.stderr
+
+
+def test_nodes_ignore_a_package_in_the_working_directory(shell: Shell, tmp_path: Path) -> None:
+    """In a clone, the compiled command must not start nodes from the clone's interpreted sources."""
+    (tmp_path / "raftcache").mkdir()
+    (tmp_path / "raftcache" / "__init__.py").write_text("raise SystemExit('the wrong package runs')")
+    # -P: like the installed command, which does not search the working directory.
+    command = [sys.executable, "-P", "-m", "raftcache.cli", "dev", "--tag", "clone", "--detach", "--random-ports"]
+    command += ["--nodes", "1", "--shards", "1", *QUICK]
+    done = subprocess.run(command, capture_output=True, cwd=tmp_path, env=shell.environ, timeout=SECONDS, check=False)
+    assert 0 == done.returncode, done.stderr.decode()
+    shell("dev", "stop", "--tag", "clone")
