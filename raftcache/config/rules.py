@@ -18,6 +18,8 @@ from raftcache.labels import LABEL_RULE, LABELS, is_label
 
 HEARTBEATS_PER_ELECTION_MIN = 5
 """etcd's rule: with fewer, one lost heartbeat and a slow disk together start an election."""
+MEMTABLES_PER_MEMORY_MIN = 4
+"""Of the smallest node's memory, the idle process, the reserve and the other buffers take a quarter each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +134,16 @@ def _limits(config: Config) -> tuple[_Demand, ...]:
 
 def _room_for_limits(config: Config) -> tuple[_Demand, ...]:
     limits, raft, storage = config.limits, config.raft, config.storage
+    memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes
     return (
         ("limits.memory_bytes_max", limits.memory_bytes_max or MEMORY_BYTES_MIN, MEMORY_BYTES_MIN, "a node"),
+        (
+            # A memtable is stored when it is full. If memory is full first, the node keeps refusing writes.
+            "limits.memory_bytes_max",
+            limits.memory_bytes_max or memtables,
+            memtables,
+            f"a storage.memtable_bytes of {format_size(storage.memtable_bytes)}",
+        ),
         ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "all that one frame brings"),
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
@@ -205,10 +215,11 @@ def _processes(config: Config) -> Iterator[Violation]:
     count = 1 if config.node.processes == AUTO else int(config.node.processes)
     if problem := port_problem(config.listen, count):
         yield Violation("node.processes", problem)
-    if 0 < (memory := config.limits.memory_bytes_max) < count * MEMORY_BYTES_MIN:
+    needed = count * max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
+    if 0 < (memory := config.limits.memory_bytes_max) < needed:
         yield Violation(
             "node.processes",
-            f"{count} nodes need {format_size(count * MEMORY_BYTES_MIN)} of memory, and the limit is {format_size(memory)}",
+            f"{count} nodes need {format_size(needed)} of memory, and the limit is {format_size(memory)}",
         )
 
 

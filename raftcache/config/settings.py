@@ -267,7 +267,7 @@ class Storage:
         64 * GIB,
         about="Memory for recent writes of all shards together. They reach LMDB in the order of their keys, which takes a quarter\n"
         "of the CPU time; more memory helps while the keys that are written often fit into it. A restart does not depend on it:\n"
-        "the log has all of them.",
+        "the log has all of them. At most a quarter of the node's memory.",
     )
     sync_inline_below_us: int = _duration_us(
         1_000,

@@ -32,6 +32,11 @@ def test_the_defaults_break_no_rule() -> None:
         ({"storage.log_bytes_max": "64MiB"}, "storage.log_bytes_max"),
         ({"storage.log_bytes_per_checkpoint": "2GiB"}, "storage.log_bytes_max"),
         ({"storage.map_bytes": "1GiB"}, "storage.map_bytes"),
+        ({"storage.memtable_bytes": "65MiB", "limits.memory_bytes_max": "256MiB"}, "limits.memory_bytes_max"),
+        (
+            {"storage.memtable_bytes": "256MiB", "limits.memory_bytes_max": "1GiB", "node.processes": 2},
+            "node.processes",
+        ),
         ({"raft.inflight_bytes_max": "512KiB"}, "raft.inflight_bytes_max"),
         ({"raft.uncommitted_bytes_max": "2MiB"}, "raft.uncommitted_bytes_max"),
         ({"limits.in_flight_bytes_max": "2MiB"}, "limits.in_flight_bytes_max"),
