@@ -93,6 +93,8 @@ def as_environment(config: Config) -> dict[str, str]:
 def parse_assignment(text: str) -> tuple[str, str]:
     """`limits.value_bytes_max=2MiB`, as `--set` takes it, into path and text. Raises: `ConfigError`."""
     path, equals, value = text.partition("=")
+    if equals and (owners := [name for name in section_names() if path in section_fields(name)]):
+        raise ConfigError(f"{text!r} names no section; did you mean {owners[0]}.{path}?", metadata={"path": path})
     if not equals or path.count(".") != 1:
         raise ConfigError(f"{text!r} is not an assignment; write section.key=value", metadata={"path": path})
     return path.strip(), value.strip()

@@ -150,6 +150,12 @@ def test_an_assignment_of_the_command_line_is_split_at_its_first_equals_sign() -
             parse_assignment(text)
 
 
+def test_an_assignment_without_a_section_is_told_the_section() -> None:
+    """The sample file shows keys without their section."""
+    with pytest.raises(ConfigError, match=r"did you mean storage\.memtable_bytes\?"):
+        parse_assignment("memtable_bytes=1MiB")
+
+
 @settings(max_examples=150, deadline=None)
 @given(st.text(max_size=60))
 def test_no_text_in_a_file_does_anything_but_load_or_be_refused(
