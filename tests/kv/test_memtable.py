@@ -23,6 +23,7 @@ STEPS = st.lists(
 
 @given(STEPS, st.integers(1, 3))
 @example([("put", b"a", b"1"), ("freeze", b"", b""), ("delete", b"a", b"")], 1)
+@example([("put", b"a", b"1"), ("delete", b"a", b""), ("put", b"a", b"2")], 1)
 def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], slice_records: int) -> None:
     """Any sequence of writes, scans and slices; at the end the stored records are the same as well."""
     records = MemoryRecords()
@@ -53,6 +54,25 @@ def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], sl
         table.write_back(slice_records, 1 << 20)
     assert 0 == table.bytes
     assert sorted(now.items()) == list(records.scan(b"", None))
+
+
+def test_frozen_removal_hides_the_stored_record() -> None:
+    """From lookups, scans and lists of keys, until its slice removes the record."""
+    table = Memtable(MemoryRecords({b"a": b"1", b"b": b"2"}))
+    table.delete(b"a")
+    table.freeze()
+    assert table.get(b"a") is None
+    assert [(b"b", b"2")] == list(table.scan(b"", None))
+    assert [b"b"] == table.keys(b"a", b"c", 10)
+
+
+def test_long_scan_skips_no_key_between_its_steps() -> None:
+    """Each key here is the very next after the one before it."""
+    table = Memtable(MemoryRecords())
+    keys = [b"k" + bytes(zeros) for zeros in range(100)]
+    for key in keys:
+        table.put(key, b"v")
+    assert keys == [key for key, _ in table.scan(b"", None)]
 
 
 def test_a_slice_ends_at_its_bytes() -> None:
