@@ -79,6 +79,18 @@ def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.D
         assert message_of(*put) == kv_pb2.PutRequest.FromString(one)
 
 
+def test_put_that_resembles_the_one_before_is_never_misread() -> None:
+    """The decoder reuses the layout of the put before: each tag and length counts, and so does the end of the data."""
+    one = batch_of([message_of(b"key", b"value", 0, None)])
+    changed = [one[:at] + bytes([one[at] ^ (1 << bit)]) + one[at + 1 :] for at in range(len(one)) for bit in range(8)]
+    cut = [one[:at] for at in range(len(one))]
+    for second in changed + cut:
+        found = plain_puts(one + second)
+        if found is not None:
+            puts = [message_of(key, value, 0, None) for key, value in zip(found.keys, found.values, strict=True)]
+            assert one + second == batch_of(puts)
+
+
 @pytest.mark.parametrize("before", [b"", batch_of([message_of(b"k", b"", 0, None)])])
 def test_a_batch_that_begins_with_any_byte_is_read_to_its_end(before: bytes) -> None:
     """One byte 0xff was once read as an endless number of empty puts, and the node hung."""
