@@ -214,6 +214,30 @@ def test_puts_of_a_session_find_their_leader_by_themselves() -> None:
     assert 1 + len(keys) == sum(request.stamp is not None for request in caller.node.requests)
 
 
+def test_puts_to_several_shards_keep_their_ttl() -> None:
+    """Each shard's request carries it."""
+    caller = Caller(MemoryNode())
+    items = [put_item(b"k%d" % number, b"v") for number in range(10)]
+    for item in items:
+        item.put.ttl_ms = 60_000
+    caller.batch(*items)
+    assert went_the_short_way(caller)
+    assert len(caller.node.requests) > 1
+    assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
+
+
+def test_puts_that_are_sent_again_keep_their_ttl() -> None:
+    """Without it, a change of leader would make their keys live for ever."""
+    caller = Caller(MemoryNode())
+    items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2")
+    for item in items:
+        item.put.ttl_ms = 60_000
+    caller.node.fail = lambda request: NotLeader("gone") if request.here_only else None
+    caller.batch(*items)
+    assert went_the_short_way(caller)
+    assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
+
+
 def test_put_that_may_be_applied_is_not_called_refused() -> None:
     """The window ends within the batch: some are applied, and asked for once more, each by itself. What refuses that says nothing of
     the first time; a client that believed it would write again under another number."""
