@@ -119,6 +119,31 @@ def test_states_of_many_shards_share_the_memory() -> None:
     assert MEMTABLE_BYTES < 200 * len(by_shard[1])
 
 
+def test_memory_that_was_stored_is_free_at_once() -> None:
+    """The next writes wait in memory again, also before a tick has recounted it."""
+    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    machine = machine_of(node.replica())
+    put_many(nodes, node, 0, 2, bytes(MEMTABLE_BYTES // 2))
+    assert 0 == machine.unstored_bytes
+    put_many(nodes, node, 2, 1, b"v")
+    assert 0 < machine.unstored_bytes
+
+
+def test_memory_of_a_sleeping_shard_counts() -> None:
+    """Most ticks pass over such a shard, and its records wait in memory all the same."""
+    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES, sleep_after_ticks=3)
+    node = nodes.lead()
+    nodes.lead(ShardId(2))
+    replicas = [node.replica(), node.replica(ShardId(2))]
+    keys = {node.engine.owner(slot_of(key)): key for key in [b"%d" % number for number in range(20)]}
+    for replica in replicas:
+        nodes.until(lambda: all(each.asleep for each in replicas), "both shards to sleep")
+        nodes.tick()
+        nodes.put(node, keys[replica.shard], bytes(MEMTABLE_BYTES * 2 // 3))
+    assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
+
+
 def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits must fit into the map, or the state is lost when it is stored."""
     monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
