@@ -72,6 +72,19 @@ def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: Nodes) -> 
     assert before + 2 == heartbeats(leader)
 
 
+def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: Nodes) -> None:
+    """The time at which the turn began may be older than the read, and than the end of the lease."""
+    leader = nodes.lead()
+    nodes.isolate(leader)
+    began_ns = leader.clock.monotonic_ns()
+    leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
+    read, reads = nodes.get(leader, b"k", run=False), leader.replica().reads
+    assert reads.queued
+    reads.ask(began_ns, by_lease=True)
+    nodes.run()
+    assert not read.replies
+
+
 # --- The setting --------------------------------------------------------------------------------------------------------
 
 

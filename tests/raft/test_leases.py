@@ -5,7 +5,7 @@ import pytest
 from raftcache.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import RaftConfig
-from raftcache.raft.messages import Heartbeat, HeartbeatReply, RequestVote, Role, TimeoutNow, VoteReply
+from raftcache.raft.messages import Heartbeat, HeartbeatReply, ReadState, RequestVote, Role, TimeoutNow, VoteReply
 from tests.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
@@ -96,6 +96,25 @@ def test_deposed_leader_has_no_lease() -> None:
     answer(shell, 2, 3)
     shell.deliver(beat(2, 1, 9))
     assert shell.raft.lease_ends_ns() == 0
+
+
+def test_leader_that_checks_no_quorum_has_no_lease() -> None:
+    """Its voters promise nothing."""
+    shell = Shell(1, check_quorum=False).become_leader(acknowledged_by=(2, 3))
+    answer(shell, 2, 3)
+    assert shell.raft.lease_ends_ns() == 0
+
+
+def test_read_by_lease_waits_for_all_that_is_committed() -> None:
+    """A follower may have shown a client an entry that the leader has yet to apply."""
+    shell = Shell(1).become_leader(acknowledged_by=(2, 3))
+    answer(shell, 2, 3)
+    shell.apply_stalled = True
+    committed = shell.propose()
+    shell.acknowledge(2)
+    assert shell.raft.applied < committed
+    shell.raft.read_index(7, lease_at_ns=shell.now_ns)
+    assert [ReadState(7, committed)] == shell.raft.ready().read_states
 
 
 # --- Voters -----------------------------------------------------------------------------------------------------------
