@@ -88,6 +88,8 @@ def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
     if magic != MAGIC:
         raise Corruption(f"this is no stream of records: it begins with {magic!r}, not {MAGIC!r}")
     if version > STREAM_VERSION:
+        # No checksum has covered the version yet. Whoever gives the bytes may have one, and checks it behind the last.
+        source.skip_rest()
         raise newer("the stream of records", found=version, known=STREAM_VERSION)
     if version != STREAM_VERSION or reserved:
         raise Corruption(f"the stream of records has version {version} and flags {reserved:#x}, which no release wrote")
@@ -172,6 +174,10 @@ class _Source:
         self._held -= size
         self.position += size
         return together[:size]
+
+    def skip_rest(self) -> None:
+        for _ in self._pieces:
+            pass
 
     def expect_end(self) -> None:
         if self._held or any(self._pieces):

@@ -1,5 +1,7 @@
 """The logical record stream carries all records, in pieces of any size, or raises."""
 
+from collections.abc import Iterator
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -83,6 +85,19 @@ def test_a_newer_stream_is_refused_with_both_versions() -> None:
     data[9] = 2
     with pytest.raises(UnsupportedVersion, match="version 2, and this release knows versions up to 1"):
         loaded(bytes(data))
+
+
+def test_a_damaged_version_is_not_taken_for_a_newer_release() -> None:
+    """A checkpoint's digest is checked behind its last block. A node repairs damage, but stays down for a newer release."""
+
+    def blocks() -> Iterator[bytes]:
+        header, *rest = dump(MemoryRecords())
+        yield header[:8] + b"\x80" + header[9:]
+        yield from rest
+        raise Corruption("the digest differs")
+
+    with pytest.raises(Corruption, match="the digest differs"):
+        load(blocks(), MemoryRecords())
 
 
 def test_a_stream_out_of_order_is_refused() -> None:
