@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from raftcache.addresses import parse_address
 from raftcache.clock import NS_PER_MS
+from raftcache.config.rules import MEMTABLES_PER_MEMORY_MIN
 from raftcache.config.settings import Config, Limits, Storage
 from raftcache.edge.clients import ClientLimits
 from raftcache.gateway.gateway import GatewaySettings
@@ -17,7 +18,7 @@ from raftcache.transport.local_node import PeerSettings
 def fitted(config: Config, memory_bytes: int) -> Config:
     """The configuration for so much memory. Full buffers must leave the reserve free, or a node would refuse writes for ever.
 
-    Only defaults shrink, and never below what `config.rules` asks. A request in flight is held about three times.
+    Only defaults shrink, and a memtable that could never fill; none below what `config.rules` asks. A request in flight is held about three times.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:
@@ -26,11 +27,12 @@ def fitted(config: Config, memory_bytes: int) -> Config:
     storage, limits = config.storage, config.limits
     reply = fit(limits.batch_reply_bytes_max, Limits().batch_reply_bytes_max, part=32, least=limits.value_bytes_max)
     needed = max(limits.batch_bytes_max, 2 * reply, 2 * limits.scan_bytes_max)
+    memtable_bytes = fit(storage.memtable_bytes, Storage().memtable_bytes, part=32)
     return replace(
         config,
         storage=replace(
             storage,
-            memtable_bytes=fit(storage.memtable_bytes, Storage().memtable_bytes, part=32),
+            memtable_bytes=min(memtable_bytes, memory_bytes // MEMTABLES_PER_MEMORY_MIN),
             watch_history_bytes=fit(storage.watch_history_bytes, Storage().watch_history_bytes, part=32),
         ),
         limits=replace(

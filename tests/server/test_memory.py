@@ -96,4 +96,5 @@ def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
     small = fitted(load(flags={"storage.memtable_bytes": 40 * MIB}), 256 * MIB)
     assert (40 * MIB, 16 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)
     check(small)
+    assert 64 * MIB == fitted(load(flags={"storage.memtable_bytes": GIB}), 256 * MIB).storage.memtable_bytes
     check(fitted(load(flags={"limits.batch_reply_bytes_max": 64 * MIB}), 256 * MIB))
