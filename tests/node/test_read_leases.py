@@ -10,6 +10,7 @@ from raftcache.kv.operations import GetResult, WriteResult
 from raftcache.node.directory import ClusterSettings, Directory, with_feature_level, with_setting
 from raftcache.raft.messages import Heartbeat
 from tests.node.nodes import SHARD, Node, Nodes, administer
+from tests.simulation.zoo import broken
 
 
 def switch(nodes: Nodes, value: str, *, asked: int = 1) -> str:
@@ -119,9 +120,8 @@ def test_leases_need_the_same_election_timeout_everywhere() -> None:
     assert "read-leases is off in the whole cluster" == switch(nodes, "off")
 
 
-@pytest.mark.parametrize("election_timeout_ticks", [3, 5])
-def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:
-    """The lease rests on that voter alone, and another one campaigns at every tick (TiKV #9728)."""
+def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
+    """The leader's lease rests on that voter alone, and another one campaigns at every tick."""
     nodes = Nodes(3, sleep_after_ticks=0)
     leader = nodes.make_leader(nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node])
     rival, voter = [node for node in nodes if node is not leader]
@@ -143,4 +143,12 @@ def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(electio
 
     nodes.until(elected, "a successor")
     assert isinstance(nodes.put(rival if rival.leads() else voter, b"k", b"new").result, WriteResult)
-    assert not [reply for reply in nodes.get(leader, b"k").replies if isinstance(reply.result, GetResult)]
+    return any(isinstance(reply.result, GetResult) for reply in nodes.get(leader, b"k").replies)
+
+
+@pytest.mark.parametrize("election_timeout_ticks", [3, 5])
+def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:
+    """It did in release 0.2.0."""
+    assert not reads_stale_beside_a_voter_with(election_timeout_ticks)
+    with broken("lease_by_own_timeout"):
+        assert reads_stale_beside_a_voter_with(election_timeout_ticks)

@@ -32,6 +32,8 @@ ENDS = ("kill", "cut", "torn")
 PROMISES = ("VoteReply", "AppendReply", "RequestVote", "Append", "InstallSnapshot", "TimeoutNow")
 """Messages after which a node may be made to end at once."""
 BUDGETS = ("minority", "scattered", "beyond")
+FIRST_LEASED_SEED = 1_798_236_000
+"""Earlier seeds keep their plans: tests name some."""
 FIRST_DAMAGED_SEED = 1060
 """Lower seeds have no budget for damage: tests name them for other faults."""
 
@@ -188,13 +190,41 @@ class _Script:
 
 
 def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
-    """The plan of a seed. Unless a `budget` is given, a third of the seeds draw one, and a fifth the planner."""
+    """The plan of a seed. Unless a `budget` is given, a third of the seeds draw one, a fifth the planner, and a tenth are `leased`."""
+    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
+        return leased(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
         budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
     plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
     plan = _with_damage(plan, budget) if budget else plan
     return sleepy(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+
+
+def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
+    """Reads by lease on a quick network, where leaders are replaced behind their backs and little else happens."""
+    draw, plan = random.Random(f"leased {seed}"), _draw_plan(seed, safety_ms)
+    script = _Script(draw, safety_ms)
+    script.every(1_500, lambda t: Fault(t, "isolate leader", for_ms=1_500, number=draw.getrandbits(8)))
+    script.every(2_000, lambda t: Fault(t, "pause leader", for_ms=2_000, how="cut", number=draw.getrandbits(8)))
+    script.every(3_000, lambda t: Fault(t, "crash", draw.randint(1, plan.nodes), for_ms=10, how=draw.choice(ENDS)))
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        read_leases=True,
+        settings=replace(plan.settings, election_timeout_ticks=draw.choice([5, 5, 10]), heartbeat_ticks=1),
+        feature_level=NEWEST,
+        clones=False,
+        flips_node=0,
+        features=(),
+        loss=min(plan.loss, 0.02),
+        sync_ms_max=min(plan.sync_ms_max, 5),
+        delay_ms_max=min(plan.delay_ms_max, 5),
+        pause_ms_max=40,
+        reads=0.5,
+        counters=0,
+        pipelines=0,
+    )
 
 
 def sleepy(plan: Plan) -> Plan:

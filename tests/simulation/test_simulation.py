@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.history import Event, History, violations
 from tests.simulation.lanes import Lanes
-from tests.simulation.plan import draw_plan
+from tests.simulation.plan import draw_plan, leased
 from tests.simulation.run import run
 from tests.simulation.shrink import shrink
 from tests.simulation.zoo import BUGS, Patches, broken
@@ -86,6 +86,16 @@ def test_a_broken_build_is_caught(name: str) -> None:
             if run(seed).problems:
                 return
     pytest.fail(f"{name} survived")
+
+
+@pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
+def test_a_broken_read_lease_is_caught(name: str) -> None:
+    """As a stale read, and in a world that passes without the bug."""
+    with broken(name):
+        seed = next(
+            seed for seed in range(12, 40) if "stale read" in [p.kind for p in run(seed, leased(seed)).problems]
+        )
+    assert [] == run(seed, leased(seed)).problems
 
 
 def test_a_copy_that_is_taken_for_the_node_is_caught() -> None:

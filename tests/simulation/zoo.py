@@ -58,7 +58,7 @@ from raftcache.node.timekeeping import Poll, Timekeeping
 from raftcache.node.watcher import Cursor, Events
 from raftcache.raft import configuration, core, mending
 from raftcache.raft.configuration import ConfigurationChange, is_voter
-from raftcache.raft.core import Raft
+from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import (
     AppendReply,
@@ -117,7 +117,7 @@ class Bug:
     like: str
     apply: Callable[[Patches], None]
     habitat: str | None = None
-    """Where it is hunted: "model" (`tests/raft/limbo_model.py`), worlds with the "planner" or this budget for damage, or any.
+    """Where it is hunted: "model" (`tests/raft/limbo_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
     "tests": a test that names it catches it, and `make zoo` leaves it out."""
 
 
@@ -486,7 +486,7 @@ def read_before_first_commit(patch: Patches) -> None:
     patch.set(Raft, "has_ready", lambda self: has_ready(self) or bool(self._reads.waiting))
 
 
-@_bug("a leader looks up its lease by the time of its last message or tick", "a cached clock; thesis §6.4.1")
+@_bug("a leader looks up its lease by the time of its last message or tick", "a cached clock; thesis §6.4.1", "leases")
 def lease_by_an_old_clock(patch: Patches) -> None:
     read_index = Raft.read_index
 
@@ -496,9 +496,15 @@ def lease_by_an_old_clock(patch: Patches) -> None:
     patch.set(Raft, "read_index", by_an_old_clock)
 
 
-@_bug("voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely")
+@_bug("voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely", "leases")
 def promise_ignored(patch: Patches) -> None:
     patch.set(Raft, "_hears_a_leader", lambda self: self.role is Role.LEADER)
+
+
+@_bug("leases and promises last as long as each node's own election timeout", "release 0.2.0; TiKV #9728", "tests")
+def lease_by_own_timeout(patch: Patches) -> None:
+    patch.set(RaftConfig, "promise_ns", property(lambda self: self.election_timeout_ticks * self.tick_ns))
+    patch.set(RaftConfig, "lease_ns", property(lambda self: self.promise_ns * 9 // 10))
 
 
 @_bug("a learner's answer counts for a read", "pitfall 33, on the way of a read")

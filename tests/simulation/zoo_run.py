@@ -14,7 +14,7 @@ from collections import Counter as Tally
 from dataclasses import dataclass, field
 
 from tests.raft.limbo_model import Violation, explore
-from tests.simulation.plan import draw_plan
+from tests.simulation.plan import draw_plan, leased
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 
@@ -57,7 +57,8 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
             return None
         for seeds in range(1, SEEDS_PER_TRIAL):
             seed, budget = first_seed + seeds, None if habitat in ("tests", "planner") else habitat
-            verdict = run(seed, draw_plan(seed, budget=budget, planner=habitat == "planner"))
+            plan = leased(seed) if habitat == "leases" else draw_plan(seed, budget=budget, planner=habitat == "planner")
+            verdict = run(seed, plan)
             took = time.process_time() - started
             if verdict.problems:
                 return verdict.problems[0].kind, took, seeds
