@@ -287,7 +287,11 @@ class Cluster:
     async def hurry_planner(self) -> None:
         """From now on it heals and balances within seconds."""
         for name, value in HURRIED.items():
-            await self.ask("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
+            await self.set(name, value)
+
+    async def set(self, name: str, value: str) -> None:
+        """Changes a setting of the whole cluster."""
+        await self.ask("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
 
     async def decommission(self, node_id: int) -> None:
         """Until the cluster has emptied the node and forgotten it. Raises: `TimeoutError`."""

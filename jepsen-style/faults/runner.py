@@ -116,6 +116,7 @@ class Run:
         """The faults in force, by group: what the progress display shows."""
         self.workload: Workload = WORKLOADS[plan.workload](random.Random(f"{plan.seed}/workload"))
         self.shards = random.Random(f"{plan.seed}/shards").choice([1, 2, 3])
+        self.read_leases = random.Random(f"{plan.seed}/leases").choice(["on", "off"])
         self.settings = settings_of(plan.seed)
         if plan.nemesis in NEMESES:
             self.settings |= NEMESES[plan.nemesis].settings
@@ -159,6 +160,7 @@ class Run:
         cluster.release = nemesis.release if nemesis else ""
         try:
             await cluster.start()
+            await cluster.set("read-leases", self.read_leases)
             # Nemeses that must run alone place replicas and leaders themselves.
             if nemesis is None or nemesis.chaos:
                 await cluster.hurry_planner()
@@ -333,6 +335,7 @@ class Run:
             "seconds": round(plan.seconds, 1),
             "bug": plan.bug,
             **{name: str(value) for name, value in self.settings.items()},
+            "read-leases": self.read_leases,
             "errors": dict(self.recorder.reasons.most_common()),
         }
 
