@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.kv.operations import Put
 from raftcache.kv.slots import slot_of
@@ -159,7 +160,12 @@ class Probe:
     def deliver(self, replies: list[Reply]) -> None:
         # Of several attempts, perhaps, which all have this one sink.
         for reply in replies:
-            if not isinstance(reply.result, RaftCacheError):
+            if isinstance(reply.result, Overloaded):
+                # It shared an entry with others' values, which did not fit. Clients try again soon; so must the probe.
+                self.world.after(
+                    self._random.randint(1, 50) * MS, partial(self._again, self._attempt), kind=Kind.CLIENT
+                )
+            elif not isinstance(reply.result, RaftCacheError):
                 self.answered = True
                 assert self._node is not None, "an answer to nobody's question"
                 self.world.ghost.written(self._node, ShardId(self.shard), reply.index)
