@@ -126,9 +126,18 @@ class Thin(Loop):
 
     def starve(self) -> None:
         """The device takes no block that it does not have already: EIO."""
-        facts = os.statvfs(self.image.parent)
-        used = (facts.f_blocks - facts.f_bfree) * facts.f_frsize
-        _run("mount", "-o", f"remount,size={max(used, 1 << 20)}", str(self.image.parent))
+        give_up = time.monotonic() + COMMAND_SECONDS
+        while True:
+            facts = os.statvfs(self.image.parent)
+            used = (facts.f_blocks - facts.f_bfree) * facts.f_frsize
+            try:
+                _run("mount", "-o", f"remount,size={max(used, 1 << 20)}", str(self.image.parent))
+            except DiskFailed:
+                # The node has taken more blocks meanwhile, and tmpfs refuses a size below its use.
+                if time.monotonic() > give_up:
+                    raise
+            else:
+                return
 
     def feed(self) -> None:
         """The device works again."""
