@@ -166,9 +166,10 @@ class Timekeeping:
             # A new shard, or one of 0.1 whose time has lost every idle gap. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.witnessed and not poll.kept:
-            outage_ms = max(0, earliest_ms - machine.time_of_day_ms)
+            outage_ms = earliest_ms - machine.time_of_day_ms
             if poll.counted_ms:
                 outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
+            outage_ms = max(0, outage_ms)
             self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)
         time.settle(time_ms, now_ns, poll.term)
