@@ -49,6 +49,9 @@ def profile(system: Raftcache, load: str, path: str, requests: Requests, outstan
         # Debian's Python has no names for its inner functions.
         if not (name := symbol.split()[1]).startswith("0x"):
             functions[name.removeprefix("CPyDef_").replace("___", ".")] += float(share.rstrip("%"))
+    if not kinds:
+        say(f"{load} at {outstanding}: perf could not read its own samples; run it again")
+        return
     shares = " | ".join(f"{kinds[kind]:.0f}" for kind in KINDS)
     most = ", ".join(f"`{name}` {share:.0f}" for name, share in functions.most_common(2))
     say(f"| {load} at {outstanding} | {measured.cpu_us:.0f} | {shares} | {most} |")
