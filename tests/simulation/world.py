@@ -141,8 +141,8 @@ class World:
             if life and node.life != life:
                 continue
             if node.paused_until > at:
-                # A loop that wakes up looks at its sockets first, and then at its timers.
-                heapq.heappush(heap, (node.paused_until + (kind == TICK), sequence, kind, node, life, function))
+                # A loop that wakes up looks at its sockets first, and then at its timers. What waits there ends with the process.
+                heapq.heappush(heap, (node.paused_until + (kind == TICK), sequence, kind, node, node.life, function))
                 continue
             self.now_ns = at
             trace(stamp(at, sequence, kind, node.node))
