@@ -14,7 +14,6 @@ Rules of this file:
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from raftcache.edge.handlers import Call
@@ -32,6 +31,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.order import SlotOrder
 from raftcache.gateway.plain_replies import put_results
 from raftcache.gateway.plain_requests import Puts, plain_puts, split_namespace
 from raftcache.gateway.translation import PUT, failure_of
@@ -187,12 +187,11 @@ class PutBatch:
         return []
 
     def _singles(self, positions: Sequence[int]) -> list[Request]:
-        """A request for each put. Those that share a slot are `ordered`, as in `order.py`: a retry could overtake."""
-        requests = [self._single(position) for position in positions]
-        puts_by_slot = Counter([request.slot for request in requests])
-        for request in requests:
-            request.ordered = puts_by_slot[request.slot] > 1
-        return requests
+        """A request for each put, in order by slot: a retry could overtake. Writes that come together never wait."""
+        order = SlotOrder()
+        for position in positions:
+            order.admit(self._single(position))
+        return order.take_ready()
 
     def _single(self, position: int) -> Request:
         puts = self._puts
