@@ -93,8 +93,8 @@ def as_environment(config: Config) -> dict[str, str]:
 def parse_assignment(text: str) -> tuple[str, str]:
     """`limits.value_bytes_max=2MiB`, as `--set` takes it, into path and text. Raises: `ConfigError`."""
     path, equals, value = text.partition("=")
-    if equals and (owners := [name for name in section_names() if path in section_fields(name)]):
-        raise ConfigError(f"{text!r} names no section; did you mean {owners[0]}.{path}?", metadata={"path": path})
+    if equals and (hint := _in_its_section(path)):
+        raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
     if not equals or path.count(".") != 1:
         raise ConfigError(f"{text!r} is not an assignment; write section.key=value", metadata={"path": path})
     return path.strip(), value.strip()
@@ -188,8 +188,7 @@ def _require_section(section: str, *, where: str) -> None:
         hint = _near(section, names)
         if not hint:
             # Somebody wrote `tick_ms = 100` above the first section, or in the wrong one.
-            owners = [f"{name}.{section}" for name in names if section in section_fields(name)]
-            hint = f"; did you mean {owners[0]}?" if owners else f"; there are {', '.join(names)}"
+            hint = _in_its_section(section) or f"; there are {', '.join(names)}"
         raise _error(section, where, f"there is no such section{hint}")
 
 
@@ -198,11 +197,13 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known or (section, key) in RETIRED:
         return
     path = f"{section}.{key}"
-    owners = [f"{name}.{key}" for name in section_names() if key in section_fields(name)]
-    if owners:
-        raise _error(path, where, f"there is no such setting; did you mean {owners[0]}?")
-    hint = _near(key, known) or f"; there are {', '.join(known)}"
+    hint = _in_its_section(key) or _near(key, known) or f"; there are {', '.join(known)}"
     raise _error(path, where, f"there is no such setting{hint}")
+
+
+def _in_its_section(key: str) -> str:
+    owners = [name for name in section_names() if key in section_fields(name)]
+    return f"; did you mean {owners[0]}.{key}?" if owners else ""
 
 
 def _near(word: str, known: Iterable[str]) -> str:
