@@ -54,6 +54,15 @@ async def connected_socket(
     return connected[0]
 
 
+def require_open(writer: asyncio.StreamWriter) -> None:
+    """Before a writer is used after any `await`: once the connection is lost, uvloop raises `RuntimeError` where asyncio does nothing.
+
+    Raises: `ConnectionResetError`.
+    """
+    if writer.is_closing():
+        raise ConnectionResetError("the connection was lost")
+
+
 async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[_Resolved]:
     try:
         # What is an address already needs no thread to look it up.

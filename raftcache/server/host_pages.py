@@ -16,6 +16,7 @@ from contextlib import closing
 from raftcache.addresses import parse_address
 from raftcache.config.processes import seats
 from raftcache.config.settings import Config
+from raftcache.dialing import require_open
 from raftcache.server.admin_http import Answer, Check, Request, Response, readiness
 
 ANSWER_SECONDS_MAX = 4.0
@@ -74,6 +75,7 @@ async def _get(address: str, path: bytes) -> str:
             # Linux takes a wildcard address for loopback.
             reader, writer = await asyncio.open_connection(*parse_address(address))
             with closing(writer):
+                require_open(writer)
                 writer.write(b"GET %s HTTP/1.0\r\n\r\n" % path)
                 head, _, body = (await reader.read()).partition(b"\r\n\r\n")
     except OSError:

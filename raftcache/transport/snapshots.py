@@ -24,7 +24,7 @@ from typing import Protocol, TypeVar
 from crc32c import crc32c
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.dialing import connected_socket
+from raftcache.dialing import connected_socket, require_open
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
 from raftcache.handshakes import telling_why
 from raftcache.ids import NodeId, ReplicaId, ShardId
@@ -344,10 +344,9 @@ async def send_snapshot(
         _prepare(writer, settings)
         answers = _Answers(reader)
         async with asyncio.timeout(patience_s):
-            writer.write(encode_frame(FrameType.HELLO, encode_hello(local.hello(node, Purpose.SNAPSHOT))))
+            _write(writer, FrameType.HELLO, encode_hello(local.hello(node, Purpose.SNAPSHOT)))
             frame_bytes_max = _check_greeting(local, node, *await answers.next_frame())
-        begin = encode_begin(shard, message, size=source.size, digest=source.digest)
-        writer.write(encode_frame(FrameType.SNAPSHOT_BEGIN, begin))
+        _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
         async with asyncio.TaskGroup() as group:
             # The receiver may say no at any time; whichever of the two fails, ends both.
             result = group.create_task(_await_result(answers), name=f"snapshot-result-{shard}")
@@ -361,11 +360,17 @@ async def send_snapshot(
 
 
 def _prepare(writer: asyncio.StreamWriter, settings: PeerSettings) -> None:
+    require_open(writer)
     set_socket_options(writer.get_extra_info("socket"), settings.idle_timeout_ms)
     writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
     secured = writer.get_extra_info("ssl_object")
     if secured is not None:
         check_peer_certificate(secured.getpeercert(binary_form=True))
+
+
+def _write(writer: asyncio.StreamWriter, kind: FrameType, payload: bytes) -> None:
+    require_open(writer)
+    writer.write(encode_frame(kind, payload))
 
 
 class _Answers:
@@ -421,7 +426,7 @@ async def _stream(
         following = loop.run_in_executor(None, source.chunk)
         try:
             for lo in range(0, len(chunk), frame_bytes_max):
-                writer.write(encode_frame(FrameType.SNAPSHOT_CHUNK, chunk[lo : lo + frame_bytes_max]))
+                _write(writer, FrameType.SNAPSHOT_CHUNK, chunk[lo : lo + frame_bytes_max])
             sent += len(chunk)
             checksum = crc32c(chunk, checksum)
             async with asyncio.timeout(settings.snapshot_stall_ms / 1000):
@@ -436,7 +441,7 @@ async def _stream(
         finally:
             # Whatever happens, the thread is done with the source before anybody closes it.
             chunk = await _finish(following)
-    writer.write(encode_frame(FrameType.SNAPSHOT_END, _CHECKSUM.pack(checksum)))
+    _write(writer, FrameType.SNAPSHOT_END, _CHECKSUM.pack(checksum))
 
 
 async def _finish(future: "asyncio.Future[T]") -> T:

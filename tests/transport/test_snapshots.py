@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -248,6 +250,34 @@ async def test_receiver_that_dies_midway_is_a_failure() -> None:
         one = await net.node(1)
         net.book[TWO] = address
         assert not await transfer(one, Source(bytes(4 * MIB)))
+
+
+async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """uvloop raises `RuntimeError` at a write to a connection that it has closed, and that ended the node."""
+    loop, open_connection = asyncio.get_running_loop(), asyncio.open_connection
+
+    def after(turns: int, action: Callable[[], None]) -> None:
+        loop.call_soon(partial(after, turns - 1, action) if turns else action)
+
+    def in_no_thread(_: None, work: Callable[[], bytes]) -> asyncio.Future[bytes]:
+        result: asyncio.Future[bytes] = loop.create_future()
+        after(3, lambda: result.set_result(work()))
+        return result
+
+    async def doomed(turns: int, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await open_connection(**options)
+        after(turns, writer.transport.abort)
+        await in_no_thread(None, bytes)
+        return reader, writer
+
+    async with rig() as net:
+        one, _ = await one_and_receiver(net, Receiver())
+        monkeypatch.setattr(loop, "run_in_executor", in_no_thread)
+        for turns in itertools.count():
+            monkeypatch.setattr(asyncio, "open_connection", partial(doomed, turns))
+            if await transfer(one, Source(bytes(CHUNK_BYTES + 1))):
+                break
+        assert turns > 10, "each earlier cut made a transfer fail"
 
 
 async def test_receiver_that_stops_reading_is_a_failure() -> None:
