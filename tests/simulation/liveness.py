@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.kv.operations import Put
 from raftcache.kv.slots import slot_of
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 BOUND_MS = 12_000
 TIMEOUT_NS = 500 * MS
+"""Of a probe's first attempts. In a slow world a write waits for longer than that behind those of the clients."""
+TIMEOUT_NS_MAX = 2_000 * MS
 
 
 def heal_a_majority(world: World) -> int:
@@ -127,6 +129,7 @@ class Probe:
     answered: bool = False
     _random: random.Random = field(init=False)
     _attempt: int = 0
+    _timeout_ns: int = TIMEOUT_NS
     _node: SimulatedNode | None = None
 
     def __post_init__(self) -> None:
@@ -137,13 +140,13 @@ class Probe:
             return
         self._attempt += 1
         attempt = self._attempt
-        self.world.after(TIMEOUT_NS + 100 * MS, lambda: self._again(attempt), kind=Kind.CLIENT)
+        self.world.after(self._timeout_ns + 100 * MS, lambda: self._again(attempt), kind=Kind.CLIENT)
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
             return
         node = self._node = self._random.choice(nodes)
         key = self._key()
-        request = Request(None, Put(key, b"probe"), slot_of(key), node.clock.monotonic_ns() + TIMEOUT_NS)
+        request = Request(None, Put(key, b"probe"), slot_of(key), node.clock.monotonic_ns() + self._timeout_ns)
         self.world.submit(node, request, self)
 
     def _again(self, attempt: int) -> None:
@@ -165,6 +168,8 @@ class Probe:
                 self.world.after(
                     self._random.randint(1, 50) * MS, partial(self._again, self._attempt), kind=Kind.CLIENT
                 )
+            elif isinstance(reply.result, OutcomeUnknown):
+                self._timeout_ns = min(self._timeout_ns * 3 // 2, TIMEOUT_NS_MAX)
             elif not isinstance(reply.result, RaftCacheError):
                 self.answered = True
                 assert self._node is not None, "an answer to nobody's question"

@@ -80,3 +80,10 @@ def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
     plan = calm_plan(EngineSettings(sync_inline_below_ns=-1))
     verdict = run(1, replace(plan, shards=3, degraded="hanging disk", left_out="none", safety_ms=2_000))
     assert [] == verdict.problems
+
+
+def test_a_shard_that_answers_slowly_is_alive() -> None:
+    """One small entry at a time, on slow disks: every write waits for longer than the probe's first timeout."""
+    plan = draw_plan(1798237781).only([18, 19, 20])
+    calm = replace(plan, delay_ms_max=1, sync_ms_max=2, slow_node_ticks=0, restless=False, counters=0)
+    assert [] == run(plan.seed, calm).problems
