@@ -112,17 +112,11 @@ class World:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def after(
-        self,
-        delay_ns: int,
-        function: Callable[[], None],
-        *,
-        kind: Kind = Kind.TIMER,
-        node: SimulatedNode | None = None,
-        any_life: bool = False,
+        self, delay_ns: int, function: Callable[[], None], *, kind: Kind = Kind.TIMER, node: SimulatedNode | None = None
     ) -> None:
-        """Runs `function` later; with a `node` only while this life of it lasts, or `any_life`."""
+        """Runs `function` later; with a `node` only while this life of it lasts."""
         self._sequence += 1
-        life = 0 if node is None or any_life else node.life
+        life = 0 if node is None else node.life
         heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, kind, node, life, function))
 
     def run_until(self, time_ns: int) -> None:
