@@ -14,6 +14,7 @@ import os
 import struct
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from tests.support.cluster import POLL_SECONDS
@@ -41,6 +42,20 @@ def _run(*command: str) -> str:
     return done.stdout
 
 
+def _insist(attempt: Callable[[], object]) -> None:
+    """Repeats it while it raises `DiskFailed`, for `COMMAND_SECONDS` at most."""
+    give_up = time.monotonic() + COMMAND_SECONDS
+    while True:
+        try:
+            attempt()
+        except DiskFailed:
+            if time.monotonic() > give_up:
+                raise
+            time.sleep(POLL_SECONDS)
+        else:
+            return
+
+
 class Loop:
     """See the module."""
 
@@ -63,16 +78,7 @@ class Loop:
 
     def unmount(self) -> None:
         """Waits while it is busy: a child that verifies a checkpoint outlives its node for a moment."""
-        give_up = time.monotonic() + COMMAND_SECONDS
-        while True:
-            try:
-                _run("umount", str(self.path))
-            except DiskFailed:
-                if time.monotonic() > give_up:
-                    raise
-                time.sleep(POLL_SECONDS)
-            else:
-                return
+        _insist(lambda: _run("umount", str(self.path)))
 
     def shut_down(self) -> None:
         """From now on every write and sync fails, and what was not synced is lost. `remount` makes it a disk again."""
@@ -126,18 +132,13 @@ class Thin(Loop):
 
     def starve(self) -> None:
         """The device takes no block that it does not have already: EIO."""
-        give_up = time.monotonic() + COMMAND_SECONDS
-        while True:
-            facts = os.statvfs(self.image.parent)
-            used = (facts.f_blocks - facts.f_bfree) * facts.f_frsize
-            try:
-                _run("mount", "-o", f"remount,size={max(used, 1 << 20)}", str(self.image.parent))
-            except DiskFailed:
-                # The node has taken more blocks meanwhile, and tmpfs refuses a size below its use.
-                if time.monotonic() > give_up:
-                    raise
-            else:
-                return
+        # The node may take more blocks meanwhile, and tmpfs refuses a size below its use.
+        _insist(self._shrink_to_use)
+
+    def _shrink_to_use(self) -> None:
+        facts = os.statvfs(self.image.parent)
+        used = (facts.f_blocks - facts.f_bfree) * facts.f_frsize
+        _run("mount", "-o", f"remount,size={max(used, 1 << 20)}", str(self.image.parent))
 
     def feed(self) -> None:
         """The device works again."""
