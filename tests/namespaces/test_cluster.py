@@ -122,9 +122,14 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
     with monkeypatch.context() as patch:
         patch.setattr(Allotting, "tick", lambda self: None)
         administer(cluster.nodes, cluster.node.administration.namespaces.create("late", NamespaceChange()))
-    results = cluster.call("Batch", operations=[{"put": put} for put in puts], namespace="late").results
-    revisions = [result.put.header.revision for result in results if result.put.succeeded]
-    assert sorted(revisions) == revisions
+    for _ in range(2):
+        if puts:
+            results = cluster.call("Batch", operations=[{"put": put} for put in puts], namespace="late").results
+            assert all(result.put.succeeded or (result.error.definite and result.error.retryable) for result in results)
+            puts = [put for put, result in zip(puts, results, strict=True) if not result.put.succeeded]
+            cluster.nodes.tick(10)
+    assert [] == puts
+    assert b"last" == cluster.call("Get", key=b"{t}k", namespace="late").entry.value[:5]
 
 
 def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
