@@ -27,7 +27,7 @@ _ROWS = {
     "Clients": ("rpc", "lease", "lock", "watch"),
     "Data": ("namespace", "state", "eviction"),
     "Raft": ("raft", "snapshots"),
-    "Storage": ("wal", "lmdb", "checkpoints", "backup"),
+    "Storage": ("wal", "memtable", "lmdb", "checkpoints", "backup"),
     "Network": ("peer",),
     "Nodes": ("",),
 }

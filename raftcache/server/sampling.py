@@ -27,6 +27,9 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
         memory_full=bool(engine.room.memory_low),
         eviction_stalls=engine.evictions.stalls,
         wal_bytes=engine.wal.log_bytes,
+        memtable_bytes=sum(
+            each.machine.unstored_bytes for each in engine.replicas.values() if each.machine is not None
+        ),
         in_flight_requests=len(engine.requests),
         in_flight_bytes=engine.requests.bytes,
         watchers=len(engine.watches.watchers),

@@ -215,6 +215,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_MEMORY_FULL, lambda node: int(node.memory_full)),
     (names.EVICTION_STALLS, lambda node: node.eviction_stalls),
     (names.NODE_WAL_BYTES, lambda node: node.wal_bytes),
+    (names.NODE_MEMTABLE_BYTES, lambda node: node.memtable_bytes),
     (names.RPC_INFLIGHT, lambda node: node.in_flight_requests),
     (names.RPC_INFLIGHT_BYTES, lambda node: node.in_flight_bytes),
     (names.LEASES, lambda node: node.leases),

@@ -277,6 +277,7 @@ CERTIFICATE_EXPIRY = _gauge(
 )
 EVICTION_STALLS = _total("raftcache_eviction_stalls_total", "Times that a shard's writes had to wait for eviction.")
 NODE_WAL_BYTES = _gauge("raftcache_wal_bytes", "Size of the log on disk, all shards together.")
+NODE_MEMTABLE_BYTES = _gauge("raftcache_memtable_bytes", "Memory of the recent writes that are not in LMDB yet.")
 
 # The write path; pushed, once per batch.
 WAL_FSYNC_SECONDS = _seconds("raftcache_wal_fsync_duration_seconds", "Duration of one fdatasync of the log.")

@@ -73,6 +73,7 @@ class NodeSample:
     memory_full: bool = False
     eviction_stalls: int = 0
     wal_bytes: int = 0
+    memtable_bytes: int = 0
     in_flight_requests: int = 0
     in_flight_bytes: int = 0
     leases: int = 0

@@ -63,6 +63,7 @@ def test_metrics_are_what_prometheus_reads(cluster: Cluster) -> None:
     assert 1 == node.metric("raftcache_raft_is_leader", shard="1")
     assert 1 == node.metric("raftcache_rpc_handled_total", method="Put", code="OK")
     assert 1 == node.metric("raftcache_state_records", shard="1")
+    assert 0 < node.metric("raftcache_memtable_bytes") < 100_000
     assert 2 == node.metric("raftcache_peer_connected")
     assert node.metric("raftcache_wal_fsync_duration_seconds_count") > 0
 
