@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.handshakes import TellingContext, why_not_connected
-from raftcache.transport.tls_server import ServerContext
+from raftcache.transport.tls_server import ServerContext, certificate_errors
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -139,7 +139,11 @@ def first_to_expire(files: TlsFiles) -> Expiry:
 def peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
     """Contexts for the peer port. Raises: `ConfigError` naming the file and what to do."""
     certificate = check_files(files, now=now)
-    if not _good_for_servers(certificate):
+    try:
+        good = _good_for_servers(certificate)
+    except certificate_errors() as error:
+        raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
+    if not good:
         raise ConfigError(
             f"{files.certificate} is a client's certificate (its extended key usage lacks serverAuth); a node needs one "
             "for servers and clients: `raftcache certs node`"
@@ -172,7 +176,11 @@ def check_peer_certificate(certificate: bytes | None) -> None:
 
     if not certificate:
         raise Unauthenticated("the peer showed no certificate")
-    if not _good_for_servers(x509.load_der_x509_certificate(certificate)):
+    try:
+        good = _good_for_servers(x509.load_der_x509_certificate(certificate))
+    except certificate_errors() as error:
+        raise Unauthenticated(f"the peer showed a malformed certificate: {error}") from None
+    if not good:
         raise Unauthenticated(
             "the peer showed a client's certificate (its extended key usage lacks serverAuth); nodes need their own"
         )
@@ -244,7 +252,7 @@ def _certificates(path: Path, what: str) -> list[x509.Certificate]:
 
     try:
         return x509.load_pem_x509_certificates(_read(path, what))
-    except ValueError as error:
+    except certificate_errors() as error:
         raise ConfigError(f"{path} holds no certificate in PEM form ({what}): {error}") from None
 
 

@@ -207,5 +207,12 @@ def described(certificate: bytes) -> str:
     try:
         read = x509.load_der_x509_certificate(certificate)
         return f"{read.subject.rfc4514_string()[:200]}, valid until {read.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-    except ValueError as error:
+    except certificate_errors() as error:
         return f"unreadable: {error}"
+
+
+def certificate_errors() -> tuple[type[Exception], ...]:
+    """What `cryptography` raises for a malformed certificate. It is stricter than OpenSSL, so a verified one may be malformed."""
+    from cryptography import x509
+
+    return ValueError, TypeError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType

@@ -1,11 +1,13 @@
 """Who gets through the door with which certificate, and what is said to whom who does not."""
 
+import shutil
 import ssl
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from raftcache.errors import ConfigError
 from raftcache.ids import NodeId, ShardId
@@ -19,6 +21,7 @@ from raftcache.transport.tls import (
     first_to_expire,
     peer_tls,
 )
+from raftcache.transport.tls_server import described
 from tests.transport.network import Node, outcome, rig, soon_ns
 from tests.transport.test_snapshots import Receiver, Source, transfer
 
@@ -140,6 +143,30 @@ async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -
         await two.until(lambda: bool(two.reported("peer_refused")))
         assert "client's certificate" in two.reported("peer_refused")[0]
         assert two.messages == []
+
+
+async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Path, tmp_path: Path) -> None:
+    """Some authorities write `CA:FALSE`, which DER leaves out. Whoever dialed its owner ended with the parser's error."""
+    with pytest.MonkeyPatch.context() as patch:
+        explicit = x509.UnrecognizedExtension(x509.ExtensionOID.BASIC_CONSTRAINTS, bytes.fromhex("3003010100"))
+        patch.setattr(x509, "BasicConstraints", lambda **_: explicit)
+        issue_node(shutil.copytree(directory, tmp_path, dirs_exist_ok=True), "odd")
+    odd = files(tmp_path, "node-odd")
+    with pytest.raises(ConfigError, match=r"node-odd\.crt is malformed"):
+        peer_tls(odd)
+    tls = peer_tls(files(directory, "node-two"))
+    tls.accept.load_cert_chain(odd.certificate, odd.key)
+    async with rig() as net:
+        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
+        await net.node(2, tls=tls)
+        assert "malformed certificate" in await refusal(one)
+        assert not await transfer(one, Source(b"state"))
+
+
+def test_certificate_of_an_unknown_version_is_described(directory: Path) -> None:
+    """Anybody may show one, and the refusal is logged."""
+    der = ssl.PEM_cert_to_DER_cert((directory / "node-one.crt").read_text())
+    assert described(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020107"), 1)).startswith("unreadable")
 
 
 @pytest.mark.parametrize("checksum", [0, 0x80030316], ids=["no version of TLS", "like a long record"])
