@@ -92,7 +92,8 @@ class RaftConfig:
 
     replica: ReplicaId
     election_timeout_ticks: int = 10
-    """T: a follower campaigns after T to 2T-1 silent ticks, a leader without a quorum steps down after T."""
+    """T: a follower campaigns after T to 2T-1 silent ticks (later, where `promise_ns` is longer than T), a leader without a quorum
+    steps down after T."""
     heartbeat_ticks: int = 1
     tick_ns: int = 100_000_000
     """How long a tick is to last."""
@@ -848,9 +849,11 @@ class Raft:
         self._drop_reads()
 
     def _draw_timeout(self) -> None:
-        # Raft §5.2: randomised, so that split votes are rare and resolved soon.
-        timeout = self.config.election_timeout_ticks
-        self.randomized_timeout_ticks = self._random.randint(timeout, 2 * timeout - 1)
+        # Raft §5.2: randomised, so that split votes are rare and resolved soon. Counted from the end of the voters' promise:
+        # all timeouts that ran out before it would begin their campaigns together.
+        config = self.config
+        earliest = -(-config.promise_ns // config.tick_ns)
+        self.randomized_timeout_ticks = self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
         self._reset(term)

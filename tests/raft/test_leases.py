@@ -140,6 +140,12 @@ def test_promise_lasts_by_the_clock_and_not_by_ticks(pre: bool) -> None:
     assert granted(shell, 3, pre=pre)
 
 
+def test_short_timeouts_are_spread_after_the_promise() -> None:
+    """Otherwise all followers campaign when it ends, and a quarter of the elections are split."""
+    drawn = {Shell(1, seed=seed, tick_ns=10_000_000).raft.randomized_timeout_ticks for seed in range(200)}
+    assert set(range(50, 50 + ELECTION_TICKS)) == drawn
+
+
 def test_restarted_voter_keeps_what_it_may_have_promised() -> None:
     """It does not remember when it last heard a leader: perhaps just before it ended."""
     cluster = Cluster(3)
