@@ -209,17 +209,23 @@ def _addresses(config: Config) -> Iterator[Violation]:
         taken[host, number] = port.name
 
 
+def memory_needed(config: Config) -> int:
+    """The least with which one node runs, in bytes."""
+    return max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
+
+
 def _processes(config: Config) -> Iterator[Violation]:
     if config.node.processes == "1":
         return
     count = 1 if config.node.processes == AUTO else int(config.node.processes)
     if problem := port_problem(config.listen, count):
         yield Violation("node.processes", problem)
-    needed = count * max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
+    needed = count * memory_needed(config)
     if 0 < (memory := config.limits.memory_bytes_max) < needed:
+        why = " with this storage.memtable_bytes" if memory_needed(config) > MEMORY_BYTES_MIN else ""
         yield Violation(
             "node.processes",
-            f"{count} nodes need {format_size(needed)} of memory, and the limit is {format_size(memory)}",
+            f"{count} nodes need {format_size(needed)} of memory{why}, and the limit is {format_size(memory)}",
         )
 
 

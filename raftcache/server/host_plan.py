@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftcache.config.processes import NODES
-from raftcache.config.rules import check
+from raftcache.config.rules import check, memory_needed
 from raftcache.config.settings import AUTO, MEMORY_BYTES_MIN, PROCESSES_MAX, Config
 from raftcache.errors import ConfigError, RaftCacheError
 from raftcache.server.memory import cgroups
@@ -25,7 +25,8 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
     """The settings with name, memory and number of processes filled in. Raises: `ConfigError`."""
     node = config.node
     if node.processes == AUTO:
-        count = max(1, min(cores, memory_bytes // AUTO_MEMORY_BYTES, PROCESSES_MAX), *members(node.data_dir))
+        fitting = memory_bytes // max(AUTO_MEMORY_BYTES, memory_needed(config))
+        count = max(1, min(cores, fitting, PROCESSES_MAX), *members(node.data_dir))
     else:
         count = int(node.processes)
     require_all_members(node.data_dir, count)

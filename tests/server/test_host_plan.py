@@ -56,6 +56,16 @@ def test_what_cannot_work_is_refused(tmp_path: Path, processes: object, listen: 
         planned(tmp_path, processes, memory_bytes=2 * GIB, **listen)
 
 
+def test_auto_leaves_room_for_large_memtables(tmp_path: Path) -> None:
+    """It must not choose a number that is refused; who chooses one learns why."""
+    flags = {"node.data_dir": str(tmp_path), "storage.memtable_bytes": "512MiB"}
+    assert (
+        "8" == plan_host(load(flags=flags | {"node.processes": "auto"}), cores=16, memory_bytes=16 * GIB).node.processes
+    )
+    with pytest.raises(ConfigError, match=r"9 nodes need 18GiB of memory with this storage\.memtable_bytes"):
+        plan_host(load(flags=flags | {"node.processes": 9}), cores=16, memory_bytes=16 * GIB)
+
+
 def test_a_member_is_never_left_out(tmp_path: Path) -> None:
     """`auto` follows cores and memory only down to the last node that has joined."""
     assert "8" == planned(tmp_path, "auto").node.processes
