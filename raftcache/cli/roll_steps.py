@@ -112,7 +112,9 @@ class Rotation:
             yield from _lagging_shards(cluster, before=before, stopping=stopping)
         if self._force:
             return
-        yield from (f"{problem} (--force goes on)" for problem in cluster.problems)
+        # A restart that brings new timeouts makes them uneven until it ends.
+        passing = {finding.text for finding in cluster.findings if finding.code == "uneven_timeouts"}
+        yield from (f"{problem} (--force goes on)" for problem in cluster.problems if problem not in passing)
         for shard in cluster.shards:
             lost = sum(each.node in stopping and each.membership in VOTING for each in shard.replicas)
             if lost > shard.failure_tolerance:

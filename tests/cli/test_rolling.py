@@ -62,6 +62,14 @@ def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cl
     assert (Restart("n2") if "--force" in reason else step) == Rotation(upgraded(1), VERSION, force=True).step(cluster)
 
 
+def test_restart_that_changes_the_election_timeout_goes_on() -> None:
+    """After the first host the nodes differ, and only the next restarts mend that."""
+    cluster = upgraded(1)
+    cluster.findings.add(code="uneven_timeouts", text="nodes differ")
+    cluster.problems.append("nodes differ")
+    assert Restart("n2") == Rotation(upgraded(1), VERSION).step(cluster)
+
+
 def test_replica_that_keeps_up_with_a_load_has_caught_up() -> None:
     """It is never level."""
     cluster = upgraded(1)
