@@ -43,9 +43,11 @@ class Freshness:
         self._awake_ns = 0
         """When the process was last seen running."""
         self.doubts = False
-        """The process was paused, and no read index has been confirmed since."""
+        """The process was paused, and no read index that was asked for since has been confirmed."""
+        self._paused_until_ns = 0
+        """When the last pause was noticed."""
         self._asked_ns = 0
-        """When that read index was asked for; 0: not yet."""
+        """When a read index was asked for that has not come; 0: none was."""
         self._vouched_ns: Callable[[], int] | None = None
         """Stands for `level_ns` while the replica sleeps."""
 
@@ -71,7 +73,10 @@ class Freshness:
 
     def confirmed(self, index: Index) -> None:
         """The read index has come. It covers all writes that were acknowledged when it was asked for."""
-        self._heard, self.doubts, self._asked_ns = (index, Term(0), self._asked_ns), False, 0
+        self._heard = (index, Term(0), self._asked_ns)
+        # If the answer has waited through another pause, the next tick asks again.
+        self.doubts = self._asked_ns < self._paused_until_ns
+        self._asked_ns = 0
 
     def dropped(self) -> None:
         """The read index will not come."""
@@ -97,7 +102,7 @@ class Freshness:
     def wake(self, now_ns: int) -> None:
         """Notices that the process was paused. Called before anything is sent or believed."""
         if self._awake_ns and now_ns - self._awake_ns > self._pause_ns:
-            self.doubts = True
+            self.doubts, self._paused_until_ns = True, now_ns
         self._awake_ns = now_ns
 
     def _look_up(self, now_ns: int) -> None:

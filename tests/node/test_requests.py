@@ -436,6 +436,22 @@ def test_age_after_a_pause_counts_from_the_question() -> None:
     assert 300 == freshness.age_ms(asked_ns + 300 * MS)
 
 
+def test_answer_that_waited_through_another_pause_ends_no_doubt() -> None:
+    """The leader asked after one pause, and the answers lay in its socket during the next: it may be deposed by now."""
+    nodes = Nodes(3)
+    leader = nodes.lead()
+    replica = leader.replica()
+    freshness = replica.freshness
+    leader.clock.advance_ns(3_000 * MS)
+    freshness.tick(leader.clock.monotonic_ns())
+    leader.clock.advance_ns(4_000 * MS)
+    freshness.wake(leader.clock.monotonic_ns())
+    freshness.confirmed(replica.raft.applied)
+    freshness.applied(replica.raft.applied, replica.raft.term)
+    assert 4_000 == freshness.age_ms(leader.clock.monotonic_ns())
+    nodes.until(lambda: freshness.age_ms(leader.clock.monotonic_ns()) < 200, "it to ask again")
+
+
 def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
     """It may have been replaced, and who hears nobody else would take its word; once a quorum answers it goes on."""
     nodes = Nodes(3)
