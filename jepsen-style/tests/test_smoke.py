@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from faults.checkers.models import expectation
 from faults.history import read_history
 from faults.runner import Plan, outcome, run
 from faults.workloads.redis_lists import WAYS
@@ -33,6 +34,7 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
     assert facts.counts["ok"] > 0, facts.counts
     assert facts.counts["faults"] > 0, facts.counts
     assert len(facts.history) == len(read_history(plan.folder / "history.jsonl"))
+    assert all(expectation(op) for op in facts.history if op.op == "txn"), "or unknown transfers fit anywhere"
 
 
 def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:

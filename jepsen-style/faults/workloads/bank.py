@@ -56,7 +56,8 @@ class Bank(Workload):
             )
             put = kv_pb2.PutRequest(key=key, value=encode(balances[name] + change))
             request.then.append(kv_pb2.Operation(put=put))
-        wanted = Wanted("txn", bank, {"from": source, "to": target, "amount": amount})
+        expected: Json = {source: balances[source], target: balances[target]}
+        wanted = Wanted("txn", bank, {"from": source, "to": target, "amount": amount, "expected": expected})
         await pause_unless(
             await client.attempt(wanted, "Transaction", request, lambda response: True, status_of=_status_of)
         )
