@@ -157,7 +157,8 @@ def main() -> None:
         @contextlib.contextmanager
         def filled(tree: Path | None, keys: int) -> Iterator[Raftcache]:
             with raftcache_cluster(scratch / str(next(numbers)), release=tree) as system:
-                fill(system, keys_of(keys))
+                if keys:
+                    fill(system, keys_of(keys))
                 yield system
 
         if options.old is None:
