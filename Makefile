@@ -156,7 +156,7 @@ $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.p
 	@echo "native: clients of a cluster that runs it"
 	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m pytest -q -p no:cacheprovider tests/integration/test_clients.py \
 		$(foreach feature,expiry leases ranges watch,tests/client/test_$(feature).py) tests/namespaces/test_cluster.py \
-		tests/redis_front/test_served.py tests/integration/test_backup.py \
+		tests/redis_front/test_served.py tests/integration/test_backup.py tests/transport/test_snapshots.py \
 		-m "not long" $(foreach part,front like_redis bad_days sockets,tests/redis_front/test_$(part).py)
 	@mkdir -p dist && cp $(@D)/dist/*.whl dist/ && ls dist/*.whl
 	@touch $@

@@ -1,5 +1,6 @@
 """What is compiled instead of the sources is the same: every class that is spelled out takes and keeps what it did."""
 
+import ast
 import dataclasses
 import importlib.util
 import inspect
@@ -136,3 +137,23 @@ def test_constants_become_final_and_nothing_else_does() -> None:
     rest = 'T = TypeVar("T")\nAlias = int\nstate = 1\nTYPED: int = 2\nclass Kind:\n    MEMBER = 1\n'
     expected = f'_MAX: "Final" = OTHER_MAX\n{rest}from typing import Final\n'
     assert expected == spelling.with_final_constants(f"_MAX = OTHER_MAX\n{rest}")
+
+
+def waits_with_an_exception(source: str) -> list[int]:
+    """The lines where a function may be suspended while it handles an exception. `asyncio.timeout` ends without waiting."""
+    lines = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.AsyncWith):
+            lines += [node.lineno for item in node.items if not ast.unparse(item).startswith("asyncio.timeout(")]
+        elif isinstance(node, ast.Try | ast.TryStar):
+            inside = [each for handler in [*node.handlers, *node.finalbody] for each in ast.walk(handler)]
+            lines += [each.lineno for each in inside if isinstance(each, ast.Await | ast.Yield | ast.YieldFrom)]
+    return lines
+
+
+def test_nothing_compiled_waits_while_it_handles_an_exception() -> None:
+    """mypyc forgets the exception meanwhile: a refused snapshot ended its sender with a segmentation fault."""
+    assert {} == {path.name: lines for path in FILES if (lines := waits_with_an_exception(path.read_text()))}
+    assert waits_with_an_exception("async with asyncio.TaskGroup(): pass")
+    assert waits_with_an_exception("try: pass\nexcept OSError: await it; raise")
+    assert waits_with_an_exception("try: pass\nfinally: await it")
