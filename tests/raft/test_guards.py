@@ -151,7 +151,7 @@ GUARDS = [
     Guard(
         "timeouts are drawn at random",
         "test_paper::test_election_timeouts_are_spread_over_the_whole_range",
-        (("self._random.randint(timeout, 2 * timeout - 1)", "timeout"),),
+        (("self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)", "earliest"),),
         arguments={"role": Role.FOLLOWER},
     ),
     Guard(
