@@ -126,6 +126,8 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
         if puts:
             results = cluster.call("Batch", operations=[{"put": put} for put in puts], namespace="late").results
             assert all(result.put.succeeded or (result.error.definite and result.error.retryable) for result in results)
+            revisions = [result.put.header.revision for result in results if result.put.succeeded]
+            assert sorted(revisions) == revisions
             puts = [put for put, result in zip(puts, results, strict=True) if not result.put.succeeded]
             cluster.nodes.tick(10)
     assert [] == puts
