@@ -1,0 +1,107 @@
+"""Time budgets, which keep one turn of the event loop short.
+
+A node has one event loop. While it works for one client, it sends no heartbeat and serves nobody else. So a loop over work whose
+amount a client chooses does one step, asks its budget whether it is spent, and if so leaves the rest for a later turn.
+
+- `TimeBudget` is for a component that does all its work of a turn in one function.
+- `SharedBudget` is for a component that the event loop calls many times in a turn, such as a port with many connections. A budget
+  for each connection would not bound the turn.
+
+A budget cannot interrupt a step. Each step must be bounded by a limit of its own, and a request beyond that limit is refused.
+
+Time comes from a `Clock`. The simulator's clock stands still during a turn, so a simulation stays deterministic. A test spends a
+budget with a clock that advances whenever it is read.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+from raftcache.clock import NS_PER_MS, Clock
+
+TURN_BUDGET_NS = 10 * NS_PER_MS
+"""The time that one component may use in one turn. A node has about five such components, and each may overrun by one step. Together
+they stay below 100 ms, which is one Raft tick."""
+
+
+class TimeBudget:
+    """A span of time that begins at construction, and again with each call of `restart`."""
+
+    __slots__ = ("_budget_ns", "_clock", "_ends_ns")
+
+    def __init__(self, clock: Clock, budget_ns: int = TURN_BUDGET_NS) -> None:
+        self._clock = clock
+        self._budget_ns = budget_ns
+        self._ends_ns = clock.monotonic_ns() + budget_ns
+
+    def restart(self) -> None:
+        """Makes the whole budget available again, counted from now."""
+        self._ends_ns = self._clock.monotonic_ns() + self._budget_ns
+
+    def spent(self) -> bool:
+        """Returns whether the time is used up. It reads the clock, which takes about 0.1 microseconds."""
+        return self._clock.monotonic_ns() >= self._ends_ns
+
+
+class SharedBudget:
+    """One budget for each turn of the event loop, shared by many callers, and a queue of the callers that wait for a later turn.
+
+    A caller asks before each step:
+
+        while self._has_work():
+            if budget.spent():
+                budget.defer(self._work)    # and stop reading from the socket until then
+                return
+            self._do_one_step()
+
+    Deferred callers continue in the order in which they were deferred. At least one step is done in every turn.
+    """
+
+    __slots__ = ("_budget", "_call_soon", "_running", "_untouched", "_waiting")
+
+    def __init__(
+        self, clock: Clock, call_soon: Callable[[Callable[[], None]], object], budget_ns: int = TURN_BUDGET_NS
+    ) -> None:
+        """`call_soon` runs a function in the next turn of the event loop."""
+        self._budget = TimeBudget(clock, budget_ns)
+        self._call_soon = call_soon
+        self._running = False
+        """Whether the budget of the current turn has begun. If so, `_next_turn` is scheduled."""
+        self._untouched = False
+        """Whether the next call of `spent` is the first one of a caller that was just resumed."""
+        self._waiting: deque[Callable[[], None]] = deque()
+
+    def spent(self) -> bool:
+        """Returns whether this turn's time is used up. The first call in a turn starts the budget and returns False."""
+        if not self._running:
+            self._begin()
+            return False
+        if self._untouched:
+            self._untouched = False
+            return False
+        return self._budget.spent()
+
+    def defer(self, resume: Callable[[], None]) -> None:
+        """Calls `resume` once, in a later turn that has time left. Its first call of `spent` then returns False.
+
+        The queue is bounded only if each caller has at most one entry in it. `resume` is called even if its connection has closed.
+        """
+        self._waiting.append(resume)
+        if not self._running:
+            self._begin()
+
+    def _begin(self) -> None:
+        self._running = True
+        self._budget.restart()
+        self._call_soon(self._next_turn)
+
+    def _next_turn(self) -> None:
+        self._running = self._untouched = False
+        if not self._waiting:
+            return
+        self._begin()
+        for _ in range(len(self._waiting)):
+            self._untouched = True
+            self._waiting.popleft()()
+            self._untouched = False
+            if self._budget.spent():
+                return
