@@ -31,6 +31,8 @@ NOTICES: Final = {
     "disk_outpaced": "nothing, if that disk is meant to be slower: docs/operating/slow-disk.md",
     "certificate_expires": "renew it: docs/operating/certificates.md",
     "not_healing": "see docs/operating/node-lost.md",
+    "labels_missing": "`raftcache node label` sets it: docs/operating/grow-and-shrink.md",
+    "spread_lost": "start or add nodes in other zones, racks or hosts, and leave `balance` on: docs/operating/grow-and-shrink.md",
     "damage_found": "`raftcache events --level warning` names the files: docs/operating/corruption.md",
     "old_data": "keep it until the cluster is healthy",
     "op_stalled": "`raftcache ops show` says what it waits for: docs/operating/stuck-change.md",

@@ -3,7 +3,8 @@
 Rules of this file:
 - pure, and independent of the order of its inputs;
 - two replicas of a shard never share a host. A node without that label is a host of its own;
-- replicas share as few zones as possible, then as few racks. Nodes without such a label share one zone, or one rack of their zone;
+- replicas share as few zones as possible, then as few racks. A node without such a label may be in any zone or rack, so it counts
+  as sharing them with every other node. A single label therefore makes no node a better place than another;
 - among equally good nodes, the one with the fewest replicas gets the next.
 """
 
@@ -35,11 +36,22 @@ def crowding(site: Site, others: Iterable[Site]) -> Crowding:
     for other in others:
         if site.host and other.host == site.host:
             host += 1
-        if other.zone == site.zone:
+        if other.zone == site.zone or not other.zone or not site.zone:
             zone += 1
-            if other.rack == site.rack:
+            if other.rack == site.rack or not other.rack or not site.rack:
                 rack += 1
     return Crowding(host, zone, rack)
+
+
+def unlabelled(sites: Mapping[NodeId, Site]) -> tuple[str, tuple[NodeId, ...]]:
+    """Returns the label that only some nodes have (`zone` before `rack`), and the nodes that lack it. Both are empty if there is none."""
+    for label, lacking in (
+        ("zone", [node for node, site in sites.items() if not site.zone]),
+        ("rack", [node for node, site in sites.items() if not site.rack]),
+    ):
+        if 0 < len(lacking) < len(sites):
+            return label, tuple(sorted(lacking))
+    return "", ()
 
 
 def choose_node(

@@ -12,6 +12,7 @@ Rules of this file:
 - moves under way count as done: otherwise every round would send more replicas to the emptiest node;
 - a replica is lost only if its shard's leader misses it too. While many nodes are silent nothing moves: the network is the likelier
   cause, and the other nodes have enough to do;
+- replicas are spread over zones or racks only when all nodes have that label: the first labelled nodes would get every shard;
 - load moves leaderships and never data: it changes faster than a replica is copied.
 """
 
@@ -21,7 +22,7 @@ from typing import Final
 
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.picture import Cancel, Decision, Health, Hold, Lead, Move, Picture, ShardView
-from raftcache.node.placement import Crowding, choose_node, crowding
+from raftcache.node.placement import Crowding, choose_node, crowding, unlabelled
 from raftcache.node.scales import Scales
 from raftcache.node.settings import MIB
 
@@ -164,8 +165,12 @@ class _Draft:
     # --- Balance ------------------------------------------------------------------------------------------------------
 
     def spread(self) -> Steps:
-        zones = len({site.zone for site in self._sites.values()})
-        racks = len({(site.zone, site.rack) for site in self._sites.values()})
+        staying = [node for node, view in self._nodes.items() if view.health is not Health.DEAD and not view.leaving]
+        missing, _ = unlabelled({node: self._sites[node] for node in staying})
+        # A move must improve one of the first `known` fields of `Crowding`: those before the missing label.
+        known = {"zone": 1, "rack": 2, "": 3}[missing]
+        zones = len({self._sites[node].zone for node in staying}) if known > 1 else 1
+        racks = len({(self._sites[node].zone, self._sites[node].rack) for node in staying}) if known > 2 else 1
         for shard in self._shards:
             yield None
             if not self._may_move(shard.shard) or self._well_spread(shard, zones=zones, racks=racks):
@@ -173,7 +178,7 @@ class _Draft:
             crowded = [(self._crowding(shard, node, node), self._replicas.of(node), node) for node in shard.voters]
             for here, _, source in sorted(crowded, reverse=True):
                 target = self._target(shard, source, self._takers)
-                if target is not None and (there := self._crowding(shard, source, target)) < here:
+                if target is not None and (there := self._crowding(shard, source, target))[:known] < here[:known]:
                     domain = "host" if here.host else "zone" if there.zone < here.zone else "rack"
                     reason = f"node {self._name(source)} shares its {domain} with another replica"
                     yield self._move(shard, source, target, reason)

@@ -9,6 +9,7 @@ from typing import Any
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
 from raftcache.node.api import ClusterInfo, ShardInfo
 from raftcache.node.directory import Directory, NodeState
+from raftcache.node.failure_domains import missing_labels, spread_findings
 from raftcache.node.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.log_delay import STUCK_NS, leaves
 from raftcache.node.restoration import RESTORING, Restoration
@@ -31,6 +32,8 @@ def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Rep
     found.extend(_slow_disks(directory, answers))
     found.extend(_of_ops(directory, answers))
     found.extend(_of_cluster(directory, info))
+    found.extend(missing_labels(directory))
+    found.extend(spread_findings(directory))
     for finding in found:
         finding.text = without_keys(finding.text)
     return found
