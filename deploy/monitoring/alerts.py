@@ -49,7 +49,7 @@ ALERTS = (
         "NoLeader",
         "Shards have no leader and serve no requests.",
         "quorum-lost.md",
-        f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name}",
+        f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name} or {names.SHARDS_WITHOUT_QUORUM.name} > 0",
         minutes=1,
         severity="critical",
     ),

@@ -5,7 +5,8 @@ groups:
     rules:
       - alert: RaftcacheNoLeader
         expr: >-
-          raftcache_node_shards_without_leader > raftcache_node_replicas_stopped
+          raftcache_node_shards_without_leader > raftcache_node_replicas_stopped or
+          raftcache_cluster_shards_without_quorum > 0
         for: 1m
         labels:
           severity: critical

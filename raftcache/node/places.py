@@ -160,6 +160,22 @@ class Places:
         reachable = [node for node in nodes if self._network.connected(node)]
         return self._random.choice(reachable or nodes) if nodes else None
 
+    def shards_without_quorum(self) -> list[ShardId]:
+        """Returns the shards of the whole cluster of whose voters this node reaches no majority.
+
+        A shard whose nodes are all down has no replica left to report it. A shard whose replica here has a leader is never listed.
+        """
+        away = {node for node in self.directory.nodes if node != self.node and not self._network.connected(node)}
+        if not away or self.removed:
+            return []
+        lost = []
+        for shard in self.directory.shards.values():
+            replica, voters = self._by_shard.get(shard.shard), shard.voters()
+            led = replica is not None and not replica.stopped and replica.raft.leader != NO_REPLICA
+            if voters and not led and 2 * len([each for each in voters if each.node in away]) >= len(voters):
+                lost.append(shard.shard)
+        return lost
+
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def leader_node(self, shard: ShardId) -> NodeId | None:

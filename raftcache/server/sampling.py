@@ -41,6 +41,7 @@ def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample
         leases=_keys_led(engine, LEASES),
         locks=_keys_led(engine, LOCKS),
         lock_waits=len(engine.router.lock_waits),
+        shards_without_quorum=len(engine.places.shards_without_quorum()),
         ops_open=len(engine.directory.open_ops()),
         ops_stalled=len(engine.op_queue.stalled()),
         forwarded=engine.router.forwarded,

@@ -205,6 +205,7 @@ _PEER_METRICS: tuple[tuple[Metric, Callable[[PeerSample], float]], ...] = (
 _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards)),
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
+    (names.SHARDS_WITHOUT_QUORUM, lambda node: node.shards_without_quorum),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
     (names.NODE_IN_LIMBO, lambda node: sum(sample.in_limbo for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),

@@ -257,6 +257,10 @@ NAMESPACE_EXPIRATIONS = _total(
 NODE_REPLICAS = _gauge("raftcache_node_replicas", "Replicas on this node, by role.", "role")
 NODE_LEADERS = _gauge("raftcache_node_leaders", "Shards that this node leads.")
 NODE_LEADERLESS = _gauge("raftcache_node_shards_without_leader", "Shards on this node without a known leader.")
+SHARDS_WITHOUT_QUORUM = _gauge(
+    "raftcache_cluster_shards_without_quorum",
+    "Shards of the whole cluster of whose voters this node reaches no majority.",
+)
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."
 )

@@ -80,6 +80,7 @@ class NodeSample:
     replicas_asleep: int = 0
     locks: int = 0
     lock_waits: int = 0
+    shards_without_quorum: int = 0
     ops_open: int = 0
     ops_stalled: int = 0
     forwarded: int = 0
