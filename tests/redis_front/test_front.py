@@ -84,7 +84,7 @@ def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
     """With the strict switch that includes MULTI."""
     wire = Fronts(settings=RedisSettings(strict_multi=True)).connect()
-    assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b")
+    assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
 
 

@@ -41,6 +41,10 @@ def wire() -> Wire:
         (f"while true do pcall(coroutine.wrap({LOOP})) end", "script_cpu_ms"),
         ("('a'):rep(99):find(('a*'):rep(30) .. 'b')", "script_cpu_ms"),
         ("local s = 'x' while true do s = s .. s end", "script_memory_bytes"),
+        ("pcall(string.rep, 'x', 2^25)", "script_memory_bytes"),
+        ("xpcall(function() return ('x'):rep(2^25) end, type)", "script_memory_bytes"),
+        ("coroutine.resume(coroutine.create(function() return ('x'):rep(2^25) end))", "script_memory_bytes"),
+        ("coroutine.wrap(function() return ('x'):rep(2^25) end)()", "script_memory_bytes"),
         ("for i = 1, 99 do redis.call('setrange', '{k}' .. i, 1e6, 'x') end", "transaction_bytes_max"),
         pytest.param(f"xpcall(error, {LOOP})", "script_cpu_ms", marks=LONG),
         pytest.param("while true do redis.pcall('incr', 'k') end", "script_cpu_ms", marks=LONG),
@@ -66,15 +70,17 @@ def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wir
 
 def test_nothing_leads_out(wire: Wire) -> None:
     """Neither by name, nor through compiled text, nor by bytecode."""
-    names = "python os io debug package require module dofile loadfile load getfenv setfenv newproxy print"
+    names = "python os io debug package require module dofile loadfile getfenv setfenv newproxy print"
     for name in names.split():
         assert "nonexistent global" in wire.call(script(f"return {name}"))
         assert "nonexistent global" in wire.call(script(f"return coroutine.wrap(loadstring('return {name}'))()"))
     assert "unexpected symbol" in wire.call(script("\x1bLuaQ"))
     assert "unexpected symbol" in wire.call(script(r"assert(loadstring('\27LuaQ'))"))
-    assert wire.call(script("return ('').dump or getmetatable('') or getmetatable(_G) or getmetatable(bit)")) is None
+    for source in ("return load", "return ('').dump(type)"):
+        assert "does not support" in wire.call(script(source))
+    assert wire.call(script("return getmetatable('') or getmetatable(_G) or getmetatable(bit)")) is None
     assert "too many results" in wire.call(script("return {unpack({}, 0, 2^31 - 1)}"))
-    assert "ERR reached lua stack limit" == wire.call(script("local t = {} t[1] = t t[2] = t return t"))
+    assert "nested more than 100 deep" in wire.call(script("local t = {} t[1] = t t[2] = t return t"))
     assert "stack overflow" in wire.call(script("local function f() f() end f()"))
 
 

@@ -15,10 +15,10 @@ from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.redis.databases import name_of
 from raftcache.gateway.redis.lanes import IN_FLIGHT_MAX, Lanes
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, encode, is_error
-from raftcache.gateway.redis.spread import Call, Spread, slots_of
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, encode, is_error, refusal
+from raftcache.gateway.redis.spread import Call, Spread, check_split, slots_of
 from raftcache.gateway.redis.table import Later, Table
-from raftcache.gateway.redis.transactions import Transaction
+from raftcache.gateway.redis.transactions import Transaction, on_rejected
 from raftcache.gateway.redis.work import Work, bytes_of
 from raftcache.kv.operations import Access
 from raftcache.kv.slots import slot_of
@@ -139,10 +139,11 @@ class Client:
             elif len(call.keys) == 1 and (command.shortcut is not None or command.split is None):
                 self.lanes.admit(_Single(self, call, answer))
             else:
+                if command.writes:
+                    check_split(call, self.front.gateway.kv_limits)
                 Spread(self, [call], partial(self._on_spread, answer)).start()
         except (CommandError, RaftCacheError) as error:
-            transaction.refused = transaction.open
-            self.settle(answer, encode(error, self.protocol))
+            self.settle(answer, encode(on_rejected(self, arguments[0], error), self.protocol))
 
     def _checked(self, arguments: list[bytes], answer: Answer) -> Call:
         gateway, clients = self.front.gateway, self.front.clients
@@ -153,7 +154,7 @@ class Client:
             command = self.table.find(arguments)
         call = Call(command, arguments, command.checked_keys(arguments, gateway.kv_limits))
         if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
-            raise CommandError(CROSSSLOT)
+            raise refusal(CROSSSLOT)
         if gateway.authorizer is not ALLOW_ALL:
             accesses = [Access(key, key + b"\0", True, command.writes) for key in call.keys]
             gateway.authorizer.authorize(self.connection, command.method, accesses)
@@ -184,8 +185,8 @@ class Client:
                 # Never in this turn: such commands are costly, and a pipeline of them would stall the event loop.
                 reply.start(partial(self._answer_soon, done))
                 return
-        except (CommandError, RaftCacheError) as refusal:
-            reply = refusal
+        except (CommandError, RaftCacheError) as refused:
+            reply = refused
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug leaves no client waiting
             self.front.clients.on_bug(error)
             reply = RaftCacheError(BUG)

@@ -160,8 +160,7 @@ class RedisConnection(asyncio.Protocol):
 
     def _may_leave(self) -> bool:
         """Not after WATCH: a client that reconnects by itself would go on without it."""
-        transaction = self.client.transaction
-        return self._leaving_ns != 0 and not (self._parser.held_bytes() or transaction.open or transaction.watched)
+        return self._leaving_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
 
     def _take_commands(self, now_ns: int) -> bool:
         """Returns whether none is left."""

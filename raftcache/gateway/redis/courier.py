@@ -29,12 +29,11 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, encode_job, unpack
-from raftcache.gateway.redis.replies import OK, CommandError, encode
+from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, decode_outcome, encode_job
+from raftcache.gateway.redis.replies import OK, CommandError, encode, refusal
 from raftcache.gateway.redis.work import Session, Work
 from raftcache.gateway.translation import failure_of
 from raftcache.ids import ShardId
-from raftcache.kv.limits import check_value
 from raftcache.kv.operations import Failure, OpenSession, Put, PutMany, PutManyResult, SessionResult, SessionStamp
 from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import Consistency, Reply, Request
@@ -134,8 +133,8 @@ class Courier:
                 self._prepare(work)
             except CommandError as error:
                 self._succeed(work, [encode(error, work.client.protocol)])
-            except RaftCacheError as refusal:
-                self._on_error(work, refusal)
+            except RaftCacheError as failure:
+                self._on_error(work, failure)
             else:
                 if work.writes:
                     self._line_up(work, shard)
@@ -147,10 +146,8 @@ class Courier:
         operation = None if work.shortcut is None else work.shortcut.operation(work.commands[0])
         if operation is not None:
             operation.namespace = work.namespace  # type: ignore[misc] # a field of each subclass
-            if type(operation) is Put:
-                # The key has been checked, and `check` would hash it again.
-                check_value(operation.value, self._gateway.kv_limits)
-            elif work.writes:
+            # Key and value of a put have been checked, and `check` would hash the key again.
+            if work.writes and type(operation) is not Put:
                 operation.check(self._gateway.kv_limits)
             work.operation = operation
 
@@ -229,8 +226,8 @@ class Courier:
                     f"the commands on one slot have {len(message)} bytes; limits.transaction_bytes_max allows {bytes_max}"
                 )
             self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, work), deadline_ns)
-        except RaftCacheError as refusal:
-            self._on_error(work, refusal)
+        except RaftCacheError as failure:
+            self._on_error(work, failure)
 
     def _attempt_ends_ns(self, work: Work) -> int:
         now_ns = self._now_ns
@@ -278,15 +275,19 @@ class Courier:
         while outlet.waiting:
             self._on_error(outlet.waiting.popleft(), error)
 
-    def _on_job(self, work: Work, outcome: bytes | RaftCacheError) -> None:
-        if isinstance(outcome, bytes):
-            parts, count = unpack(outcome), len(work.commands)
-            if len(parts) > count:
-                self._front.channels.publish_unawaited(parts[count:])
-            self._succeed(work, parts[:count])
-        else:
-            self._on_error(work, outcome)
+    def _on_job(self, work: Work, answer: bytes | RaftCacheError) -> None:
         self._front.schedule()
+        if not isinstance(answer, bytes):
+            self._on_error(work, answer)
+            return
+        outcome = decode_outcome(answer)
+        if outcome.refusal:
+            work.in_doubt = False
+            self._fail(work, refusal(outcome.refusal))
+            return
+        if outcome.messages:
+            self._front.channels.publish_unawaited(outcome.messages)
+        self._succeed(work, outcome.replies)
 
     def _on_error(self, work: Work, error: RaftCacheError) -> None:
         session, native = work.session, work.operation is not None

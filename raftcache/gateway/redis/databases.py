@@ -217,8 +217,8 @@ def _totals(replies: list[Reply]) -> list[int]:
 
 
 COMMANDS: Final[list[Command]] = [
-    Command("select", 2, "noscript loading stale fast", serve=_select, in_multi="between"),
-    Command("flushdb", -1, "write noscript", serve=_flush, in_multi="between"),
-    Command("flushall", -1, "write noscript", serve=_flush, in_multi="between"),
-    Command("dbsize", 1, "readonly noscript fast", serve=_dbsize, in_multi="between"),
+    Command("select", 2, "loading stale fast", serve=_select, in_multi="between"),
+    Command("flushdb", -1, "write", serve=_flush, in_multi="between"),
+    Command("flushall", -1, "write", serve=_flush, in_multi="between"),
+    Command("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between"),
 ]

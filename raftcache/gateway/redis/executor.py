@@ -9,7 +9,8 @@ Rules of this file:
 - a job that changes nothing, and has read everything at one moment, needs no log entry;
 - a repeated job always commits: only the log knows whether an earlier attempt did, and with which replies;
 - native writes cause conflicts. After one, the job makes them wait while it tries again (`node.holds`);
-- a command may answer `Later`, as a script does. If that answer is a `RaftCacheError`, the whole job fails;
+- a command may answer `Later`, as a script does;
+- a command that raises a `RaftCacheError`, or answers one later, fails the whole job. Only Redis' own errors are replies;
 - errors go back to the job's sender, who decides about another attempt.
 """
 
@@ -20,10 +21,10 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.edge.handlers import BUG
-from raftcache.errors import BatchTooLarge, DeadlineExpired, Overloaded, RaftCacheError
+from raftcache.errors import BatchTooLarge, DeadlineExpired, InvalidRequest, Overloaded, RaftCacheError
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.jobs import CONTENDED, Job, decode_job, pack
-from raftcache.gateway.redis.replies import encode
+from raftcache.gateway.redis.jobs import CONTENDED, Job, Outcome, decode_job, encode_outcome
+from raftcache.gateway.redis.replies import encode, error_text
 from raftcache.gateway.redis.table import Later, Table
 from raftcache.gateway.redis.view import Unread, View
 from raftcache.gateway.translation import failure_of
@@ -82,6 +83,8 @@ class _Run:
         self.computed = b""
         """The answer, if the commit in flight succeeds."""
         self.answer: bytes | None = None
+        self.refused = False
+        """Whether `computed` is a refusal."""
 
     def note(self, reply: object) -> None:
         data, place, expected = encode(reply, self.job.protocol), len(self.replies), self.job.expected
@@ -157,9 +160,18 @@ class Executor:
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug must not block the slot
             self._on_bug(error)
             run.failure = RaftCacheError(BUG)
+        if isinstance(run.failure, InvalidRequest) and run.job.repeated and not run.refused:
+            self._commit_refusal(run, run.failure)
         outcome = run.failure or run.answer
         if outcome is not None:
             self._finish(run, outcome)
+
+    def _commit_refusal(self, run: _Run, refusal: InvalidRequest) -> None:
+        """Sends the refusal of a repeated job through the log, which answers with an earlier attempt if one has committed."""
+        job = run.job
+        run.failure, run.refused = None, True
+        run.computed = encode_outcome(Outcome([], [], error_text(refusal)))
+        self._ask(run, b"", Removal(job.slot, [], [], run.computed, job.namespace), job.stamp)
 
     def _step(self, run: _Run) -> None:
         job, gateway = run.job, self._gateway
@@ -182,7 +194,7 @@ class Executor:
                 if job.expected and not self._stayed_absent(job):
                     # No change, and no mark: EXEC aborts.
                     view, replies = self._new_view(run), []
-                self._commit(run, view, pack(replies + view.messages))
+                self._commit(run, view, encode_outcome(Outcome(replies, view.messages)))
                 return
             named = [key for arguments in job.commands for key in self._table.find(arguments).keys(arguments)]
             run.unread = [key for key in dict.fromkeys(view.unread + named) if key not in run.read]

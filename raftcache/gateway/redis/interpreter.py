@@ -4,7 +4,7 @@ Inside the node no time limit could hold: Lua's hooks do not interrupt a string 
 known crashes, and gets no more fixes. A process can be killed, and its end costs one script.
 
     node ── text, protocol, number of keys, keys, arguments ──► process        (text alone: only compile it)
-         ◄── a question: `call`, `sha1` or `name`; its answer ──►              (an empty answer: give up)
+         ◄── a question: `call`, `sha1`, `name` or `missing`; its answer ──►   (an empty answer: give up)
          ◄── `reply`
 
 Each message is a packed list (`jobs.pack`); those of the process have their length in front.

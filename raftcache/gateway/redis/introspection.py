@@ -13,9 +13,10 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.channels import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.databases import DATABASES, describe
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, text, verbatim
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text, verbatim
 from raftcache.gateway.redis.rounds import Errand
 from raftcache.gateway.redis.table import Command, Later, integer, wrong_arity
+from raftcache.kv.limits import KvLimits
 from raftcache.version import VERSION
 
 REDIS_VERSION: Final = "7.0.15"
@@ -102,9 +103,12 @@ def _set_info(client: Client, arguments: list[bytes]) -> object:
     return "OK"
 
 
+def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
+    if len(max(arguments, key=len)) > 1024:
+        raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
+
+
 def _printable(name: bytes, what: str) -> bytes:
-    if len(name) > 1024:
-        raise CommandError(f"ERR {what} cannot be longer than 1024 bytes.")
     if not all(0x21 <= byte <= 0x7E for byte in name):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
@@ -258,7 +262,7 @@ _ANY_TIME: Final = "loading stale"
 _OWN: Final = "noscript loading stale"
 
 COMMANDS: Final[list[Command]] = [
-    Command("hello", -1, _OWN, serve=_hello, in_multi="between"),
+    Command("hello", -1, _OWN, check=_check_names, serve=_hello, in_multi="between"),
     Command("auth", -2, _OWN, serve=_auth),
     Command("ping", -1, "fast", run=_ping, serve=_ping_served),
     Command("echo", 2, "fast", run=_ping, serve=_ping),
@@ -266,8 +270,8 @@ COMMANDS: Final[list[Command]] = [
     Command("reset", 1, _OWN, serve=_reset, in_multi="now"),
     Command("client|id", 2, _OWN, serve=lambda client, _: client.id),
     Command("client|getname", 2, _OWN, serve=lambda client, _: client.name or None),
-    Command("client|setname", 3, _OWN, serve=_set_name),
-    Command("client|setinfo", 4, _OWN, serve=_set_info),
+    Command("client|setname", 3, _OWN, check=_check_names, serve=_set_name),
+    Command("client|setinfo", 4, _OWN, check=_check_names, serve=_set_info),
     Command("client|no-evict", 3, _OWN, serve=_no_evict),
     Command("client|info", 2, _OWN, serve=lambda client, _: verbatim(_describe(client), client.protocol)),
     Command("client|list", -2, _OWN, serve=_list),

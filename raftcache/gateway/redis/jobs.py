@@ -1,5 +1,4 @@
-"""A job: commands of one slot on their way to its leader, where they run atomically. Its answer is their replies, packed.
-Behind the replies come the messages that scripts have published.
+"""A job: commands of one slot on their way to its leader, where they run atomically. Its answer is an `Outcome`.
 
 Nodes of several releases exchange these bytes, and sessions keep answers: another format needs another topic.
 """
@@ -15,7 +14,11 @@ TOPIC: Final = b"redis.job"
 CONTENDED: Final = {"job": "contended"}
 """Metadata of the refusal of a job whose keys others kept changing."""
 
+JOB_HEAD_BYTES: Final = 512
+"""At least what a job, or its commit, takes without any command."""
+
 _HEAD: Final = struct.Struct("<IHIBQ?QQQ")
+_OUTCOME_HEAD: Final = struct.Struct("<I")
 
 
 @dataclass(slots=True)
@@ -36,6 +39,31 @@ class Job:
     commands: list[list[bytes]]
 
 
+@dataclass(slots=True)
+class Outcome:
+    """What became of a job."""
+
+    replies: list[bytes]
+    """The encoded replies of the commands that ran."""
+    messages: list[bytes]
+    """What scripts have published. The job's sender delivers it; see `Channels.publish`."""
+    refusal: str = ""
+    """If not empty, the text of an error reply: no attempt of the job has had an effect, and none will."""
+
+
+def encode_outcome(outcome: Outcome) -> bytes:
+    """Returns the answer to a job."""
+    head = _OUTCOME_HEAD.pack(len(outcome.replies)) + outcome.refusal.encode("utf-8", "surrogateescape")
+    return pack([head, *outcome.replies, *outcome.messages])
+
+
+def decode_outcome(data: bytes) -> Outcome:
+    """The inverse of `encode_outcome`. Raises: `ValueError`, `struct.error`."""
+    head, *parts = unpack(data)
+    (count,) = _OUTCOME_HEAD.unpack_from(head)
+    return Outcome(parts[:count], parts[count:], head[_OUTCOME_HEAD.size :].decode("utf-8", "surrogateescape"))
+
+
 def encode_job(job: Job, now_ns: int) -> bytes:
     """The deadline travels as the time that is left."""
     stamp = job.stamp or SessionStamp(0, 0, 0)
@@ -43,6 +71,11 @@ def encode_job(job: Job, now_ns: int) -> bytes:
     left_ns = max(0, job.deadline_ns - now_ns)
     head = _HEAD.pack(job.shard, job.slot, job.namespace, job.protocol, left_ns, job.repeated, *numbers)
     return pack([head, pack(job.expected), *[pack(command) for command in job.commands]])
+
+
+def command_bytes(arguments: list[bytes]) -> int:
+    """Returns the bytes that a command adds to an encoded job."""
+    return 8 + 4 * len(arguments) + sum(map(len, arguments))
 
 
 def decode_job(data: bytes, now_ns: int) -> Job:

@@ -7,9 +7,10 @@ from typing import Final
 
 from raftcache.gateway.redis import shortcuts
 from raftcache.gateway.redis.options import expiry_of, unit_ms
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, text
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text
 from raftcache.gateway.redis.table import ALL_KEYS, ONE_KEY, TWO_KEYS, Command, Split, integer
 from raftcache.gateway.redis.view import NEVER, Item, View, expiry_in
+from raftcache.kv.limits import KvLimits
 
 
 def _delete(view: View, arguments: list[bytes]) -> object:
@@ -94,10 +95,13 @@ def _renamenx(view: View, arguments: list[bytes]) -> object:
     return 1
 
 
+def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
+    if any(word.upper() == b"DB" for word in arguments[3:]):
+        raise refusal("ERR Copying to another database is not supported")
+
+
 def _copy(view: View, arguments: list[bytes]) -> object:
     options = {word.upper() for word in arguments[3:]}
-    if b"DB" in options:
-        raise CommandError("ERR Copying to another database is not supported")
     if options - {b"REPLACE"}:
         raise CommandError(SYNTAX)
     if arguments[1] == arguments[2]:
@@ -141,7 +145,7 @@ COMMANDS: Final[list[Command]] = [
     Command("persist", 2, "write fast", ONE_KEY, _persist),
     Command("rename", 3, "write", TWO_KEYS, _rename),
     Command("renamenx", 3, "write fast", TWO_KEYS, _renamenx),
-    Command("copy", -3, "write denyoom", TWO_KEYS, _copy),
+    Command("copy", -3, "write denyoom", TWO_KEYS, _copy, check=_check_copy),
     Command("memory|usage", -3, "readonly", (2, 2, 1), _memory_usage),
     Command("object|encoding", 3, "readonly", (2, 2, 1), _encoding),
 ]

@@ -6,7 +6,7 @@ Each part between two stars is matched at its first occurrence and never again, 
 import re
 from typing import Final
 
-from raftcache.gateway.redis.replies import CommandError
+from raftcache.gateway.redis.replies import refusal
 
 PATTERN_BYTES_MAX: Final = 1024
 """The longest key, with every byte escaped."""
@@ -15,13 +15,18 @@ _MEMBER: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.DOTALL)
 _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTALL)
 
 
+def check_pattern(glob: bytes) -> None:
+    """Raises: `InvalidRequest` if the pattern is longer than `PATTERN_BYTES_MAX`."""
+    if len(glob) > PATTERN_BYTES_MAX:
+        raise refusal(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
+
+
 class Pattern:
     """See the module."""
 
     def __init__(self, glob: bytes) -> None:
-        """Raises: `CommandError`."""
-        if len(glob) > PATTERN_BYTES_MAX:
-            raise CommandError(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
+        """Raises: `InvalidRequest` if the pattern is too long."""
+        check_pattern(glob)
         parts = [b""]
         for token in _TOKEN.finditer(glob):
             if token[0] == b"*":

@@ -8,7 +8,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, pushed
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.jobs import pack, unpack
-from raftcache.gateway.redis.replies import CommandError, Encoded, text
+from raftcache.gateway.redis.replies import CommandError, Encoded, refusal, text
 from raftcache.gateway.redis.spread import Call
 from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later, wrong_arity
 from raftcache.gateway.redis.view import View
@@ -23,7 +23,7 @@ TURN_CHANNELS_MAX: Final = 256
 
 def _check_names(names: list[bytes]) -> None:
     if any(len(name) > NAME_BYTES_MAX for name in names):
-        raise CommandError(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
+        raise refusal(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
 
 
 # --- Subscribers ------------------------------------------------------------------------------------------------------
@@ -102,20 +102,23 @@ def _while_subscribed(client: Client, call: Call) -> None:
 # --- Publishers -------------------------------------------------------------------------------------------------------
 
 
-def _message(kind: bytes, arguments: list[bytes], limits: KvLimits) -> bytes:
+def _check_message(arguments: list[bytes], limits: KvLimits) -> None:
     _check_names([arguments[1]])
     check_value(arguments[2], limits)
+
+
+def _message(kind: bytes, arguments: list[bytes]) -> bytes:
     return pack([kind, arguments[1], arguments[2]])
 
 
 def _publish(kind: bytes, client: Client, arguments: list[bytes]) -> object:
-    message = _message(kind, arguments, client.front.gateway.kv_limits)
+    message = _message(kind, arguments)
     return Later(partial(client.front.channels.publish, [message]))
 
 
 def _publish_after_commit(kind: bytes, view: View, arguments: list[bytes]) -> object:
     """In a script. Nobody has received the message yet."""
-    message = _message(kind, arguments, view.limits)
+    message = _message(kind, arguments)
     view.written_bytes += len(message)
     view.messages.append(message)
     return 0
@@ -124,9 +127,12 @@ def _publish_after_commit(kind: bytes, view: View, arguments: list[bytes]) -> ob
 # --- PUBSUB and CONFIG SET --------------------------------------------------------------------------------------------
 
 
+def _check_survey(arguments: list[bytes], limits: KvLimits) -> None:
+    _check_names(arguments)
+
+
 def _survey(client: Client, question: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
     """Of all nodes. On the cluster port of this one alone: there clients add the nodes up."""
-    _check_names(question)
     channels = client.front.channels
     if client.mode == "cluster":
         return Later(lambda done: done(reply(_totals([channels.survey(pack(question))]))))
@@ -155,12 +161,15 @@ def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     )
 
 
-def _config_set(client: Client, arguments: list[bytes]) -> object:
+def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
     if len(arguments) != 4 or arguments[2].lower() != b"notify-keyspace-events":
-        raise CommandError(
+        raise refusal(
             "ERR CONFIG SET changes only notify-keyspace-events; "
-            f"see `raftcache namespace set {client.namespace}` for memory and eviction, `raftcache config` for the rest"
+            "see `raftcache namespace set redis-N` for memory and eviction, `raftcache config` for the rest"
         )
+
+
+def _config_set(client: Client, arguments: list[bytes]) -> object:
     return Later(lambda done: client.front.keyspace.choose(text(arguments[3]), partial(done, "OK")))
 
 
@@ -182,7 +191,9 @@ def _subscription(kind: bytes) -> list[Command]:
 def _publication(kind: bytes) -> Command:
     flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
     run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
-    return Command(text(kind) + "publish", 3, flags, positions, run, find_keys=_no_keys, serve=serve)
+    return Command(
+        text(kind) + "publish", 3, flags, positions, run, check=_check_message, find_keys=_no_keys, serve=serve
+    )
 
 
 _FLAGS: Final = "pubsub loading stale"
@@ -193,10 +204,10 @@ COMMANDS: Final[list[Command]] = [
     *_subscription(SHARDED),
     _publication(PLAIN),
     _publication(SHARDED),
-    Command("pubsub|channels", -2, _FLAGS, serve=partial(_channels, PLAIN)),
-    Command("pubsub|shardchannels", -2, _FLAGS, serve=partial(_channels, SHARDED)),
-    Command("pubsub|numsub", -2, _FLAGS, serve=partial(_numbers, PLAIN)),
-    Command("pubsub|shardnumsub", -2, _FLAGS, serve=partial(_numbers, SHARDED)),
+    Command("pubsub|channels", -2, _FLAGS, check=_check_survey, serve=partial(_channels, PLAIN)),
+    Command("pubsub|shardchannels", -2, _FLAGS, check=_check_survey, serve=partial(_channels, SHARDED)),
+    Command("pubsub|numsub", -2, _FLAGS, check=_check_survey, serve=partial(_numbers, PLAIN)),
+    Command("pubsub|shardnumsub", -2, _FLAGS, check=_check_survey, serve=partial(_numbers, SHARDED)),
     Command("pubsub|numpat", 2, _FLAGS, serve=lambda client, _: _survey(client, [PATTERN, b"*"], len)),
-    Command("config|set", -4, "admin noscript loading stale", serve=_config_set),
+    Command("config|set", -4, "admin noscript loading stale", check=_check_config_set, serve=_config_set),
 ]

@@ -8,6 +8,7 @@ from typing import Final
 
 from raftcache.errors import (
     DeadlineExpired,
+    InvalidRequest,
     PermissionDenied,
     QuotaExceeded,
     RaftCacheError,
@@ -19,12 +20,26 @@ OK: Final = b"+OK\r\n"
 SYNTAX: Final = "ERR syntax error"
 CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
+_WORDED: Final = {"redis": "worded"}
+"""Metadata of an error whose message is the whole text of a reply."""
+
 _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
 """mypyc compiles a format of `%b` alone; `%d` is left to the interpreter."""
 
 
 class CommandError(Exception):
-    """An error reply; its text begins with the prefix. A command raises it before its first change."""
+    """An error reply that Redis gives too. Its text begins with the prefix. A command raises it before its first change.
+
+    As in Redis, it undoes nothing that the script or transaction did before. For an error that Redis does not have, see `refusal`.
+    """
+
+
+def refusal(reply: str) -> InvalidRequest:
+    """Returns an error that a single Redis would not give, with `reply` as its text, prefix included.
+
+    Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes the whole job in which it is raised.
+    """
+    return InvalidRequest(reply, metadata=_WORDED)
 
 
 class Encoded:
@@ -78,6 +93,8 @@ def error_text(error: RaftCacheError) -> str:
     """One of our errors under the prefix by which clients decide. No client knows UNCERTAIN, so none repeats the command."""
     if not error.definite:
         return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
+    if error.metadata == _WORDED:
+        return error.message
     if isinstance(error, (QuotaExceeded, StorageFull)):
         return f"OOM {error.message}"
     if isinstance(error, Unauthenticated):

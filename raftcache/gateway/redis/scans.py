@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.ranges import draw_key, page_of
-from raftcache.gateway.redis.patterns import Pattern
+from raftcache.gateway.redis.patterns import Pattern, check_pattern
 from raftcache.gateway.redis.replies import SYNTAX, CommandError
 from raftcache.gateway.redis.rounds import Rounds, in_rounds, shards_of
 from raftcache.gateway.redis.table import Command, integer
 from raftcache.gateway.redis.work import bytes_of
 from raftcache.ids import ShardId
+from raftcache.kv.limits import KvLimits
 from raftcache.kv.operations import ListKeys, PickKey, Scan
 from raftcache.kv.operations.census import PAGE_KEYS_MAX
 from raftcache.kv.slot_order import HASH_BITS
@@ -63,6 +64,11 @@ def _namespace(client: Client) -> int:
 def _page_keys(pattern: Pattern) -> int:
     """A page is matched in one turn of the event loop."""
     return max(1, PAGE_KEYS_MAX // pattern.effort)
+
+
+def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
+    """No other valid argument is as long as a pattern may be."""
+    check_pattern(max(arguments, key=len))
 
 
 def _scan(client: Client, arguments: list[bytes]) -> object:
@@ -179,11 +185,11 @@ def _of_slot(client: Client, slot: int, most: int | None) -> Rounds:
     return count if most is None else found.keys[:most]
 
 
-_FLAGS: Final = "readonly noscript"
+_FLAGS: Final = "readonly"
 
 COMMANDS: Final[list[Command]] = [
-    Command("scan", -2, _FLAGS, serve=_scan, in_multi="between"),
-    Command("keys", 2, _FLAGS, serve=_keys, in_multi="between"),
+    Command("scan", -2, _FLAGS, check=_check_patterns, serve=_scan, in_multi="between"),
+    Command("keys", 2, _FLAGS, check=_check_patterns, serve=_keys, in_multi="between"),
     Command("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between"),
 ]
 SLOT_COMMANDS: Final[list[Command]] = [

@@ -3,6 +3,8 @@
 The client's node keeps the texts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader a script is one
 command of a job: the `interpreter` runs it, and its calls go to the job's view. Only their effect enters the log.
 
+A refusal that Redis does not have ends the script without effect, even inside `redis.pcall`.
+
 SCRIPT LOAD and FLUSH go to all nodes: behind a load balancer the EVALSHA that follows may come to any of them.
 """
 
@@ -15,15 +17,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import BatchTooLarge, RaftCacheError
+from raftcache.errors import BatchTooLarge, InvalidRequest, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.broadcast import Broadcast
 from raftcache.gateway.redis.interpreter import Interpreter, Script
-from raftcache.gateway.redis.replies import CommandError, Encoded, encode, is_error, text
+from raftcache.gateway.redis.replies import CommandError, Encoded, encode, is_error, refusal, text
 from raftcache.gateway.redis.table import Command, Later, integer
+from raftcache.gateway.redis.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.view import Unread, View
-from raftcache.kv.slots import slot_of
 from raftcache.node.relay import Relay
 
 if TYPE_CHECKING:
@@ -46,11 +48,21 @@ class _Calls:
         self._source = source
         self._allowed = allowed
         self._writes = writes
+        self._refusal: InvalidRequest | None = None
+
+    def end(self, done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
+        """Passes the script's outcome to `done`, or the first refusal that the script has met."""
+        done(self._refusal or outcome)
 
     def answer(self, question: list[bytes]) -> list[bytes]:
         """See `Script.answer`."""
+        if question[0] == b"missing":
+            self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(question[1])} in a script")
+            return []
         if question[0] != b"call":
             return [_sha1(self._source if question[0] == b"name" else question[1])]
+        if self._refusal is not None:
+            return []
         view, arguments = self._view, question[2:]
         try:
             view.need([])
@@ -58,6 +70,9 @@ class _Calls:
             reply = view.call(arguments)
         except CommandError as error:
             reply = error
+        except InvalidRequest as refused:
+            self._refusal = refused
+            return []
         except Unread:
             return []
         if view.written_bytes > (bytes_max := view.limits.transaction_bytes_max):
@@ -68,6 +83,11 @@ class _Calls:
         try:
             command = self._view.table.find(arguments)
         except CommandError as error:
+            name = text(arguments[0]).lower()
+            if name in UNSUPPORTED:
+                raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
+            if arguments[0].upper() in self._view.table.commands and not str(error).startswith("ERR wrong"):
+                raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
             if str(error).startswith("ERR unknown"):
                 raise CommandError("ERR Unknown Redis command called from script") from None
             raise CommandError("ERR Wrong number of args calling Redis command from script") from None
@@ -76,10 +96,8 @@ class _Calls:
         if command.writes and not self._writes:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         for key in command.keys(arguments):
-            if slot_of(key) != self._view.slot:
-                raise CommandError(f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS")
             if self._allowed is not None and key not in self._allowed:
-                raise CommandError(f"NOPERM The script uses '{text(key)}', which is not among its KEYS")
+                raise refusal(f"NOPERM The script uses '{text(key)}', which is not among its KEYS")
 
 
 class Scripts:
@@ -118,7 +136,11 @@ class Scripts:
             view, arguments[1], allowed, writes=arguments[0].upper() == b"EVAL" and b"no-writes" not in flags
         )
         request = [code, b"%d" % view.protocol, *arguments[2:]]
-        return Later(lambda done: self._interpreter.run(Script(request, view.deadline_ns, calls.answer, done)))
+
+        def start(done: Callable[[object], None]) -> None:
+            self._interpreter.run(Script(request, view.deadline_ns, calls.answer, partial(calls.end, done)))
+
+        return Later(start)
 
     # --- The texts ----------------------------------------------------------------------------------------------------
 

@@ -6,11 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
+from raftcache.gateway.redis.jobs import JOB_HEAD_BYTES, command_bytes
 from raftcache.gateway.redis.replies import encode, is_error
 from raftcache.gateway.redis.table import Command
-from raftcache.gateway.redis.work import Work
+from raftcache.gateway.redis.work import Work, bytes_of
 from raftcache.ids import Slot
+from raftcache.kv.limits import KvLimits
+from raftcache.kv.operations.conditions import CONDITION_OVERHEAD_BYTES
+from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.kv.slots import slot_of
 
 if TYPE_CHECKING:
@@ -33,6 +37,59 @@ class Call:
 def slots_of(calls: list[Call]) -> set[Slot]:
     """Where their keys lie."""
     return {slot_of(key) for call in calls for key in call.keys}
+
+
+class SlotSizes:
+    """An estimate of what commands will take of `limits.transaction_bytes_max` in each slot.
+
+    It covers the job and its commit as far as the arguments decide them, and errs on the high side. Stored values that the commands
+    return or extend are not known yet.
+    """
+
+    def __init__(self) -> None:
+        self._bytes: dict[Slot, int] = {}
+        self._keyless_bytes = JOB_HEAD_BYTES
+        """Scripts without keys may join any slot."""
+        self._key_bytes: dict[bytes, int] = {}
+        """What each key has added for its place in the commit, where it appears only once."""
+
+    def add(self, call: Call) -> None:
+        """Counts a command on keys."""
+        command, arguments = call.command, call.arguments
+        if not call.keys:
+            self._keyless_bytes += command_bytes(arguments)
+        overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.positions[2]
+        for place, key in enumerate(call.keys):
+            size = max(0, overhead + len(key) - self._key_bytes.get(key, 0))
+            if size:
+                self._key_bytes[key] = overhead + len(key)
+            if command.split is not None:
+                size += command_bytes([command.split.each, *arguments[1 + place * step : 1 + (place + 1) * step]])
+            elif place == 0:
+                size += command_bytes(arguments)
+            slot = slot_of(key)
+            self._bytes[slot] = self._bytes.get(slot, 0) + size
+
+    def slot_count(self) -> int:
+        """Returns the number of slots in which the commands have keys."""
+        return len(self._bytes)
+
+    def check(self, limits: KvLimits) -> None:
+        """Raises: `BatchTooLarge` if the commands of one slot may not fit."""
+        size, bytes_max = self._keyless_bytes + max(self._bytes.values(), default=0), limits.transaction_bytes_max
+        if size > bytes_max:
+            raise BatchTooLarge(
+                f"the commands on one slot take about {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
+            )
+
+
+def check_split(call: Call, limits: KvLimits) -> None:
+    """Raises: `BatchTooLarge` if a write to several slots, such as an MSET, is too large for one of them."""
+    if 2 * bytes_of(call.arguments) + REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2) > limits.transaction_bytes_max:
+        sizes = SlotSizes()
+        sizes.add(call)
+        if sizes.slot_count() > 1:
+            sizes.check(limits)
 
 
 class _Share(Work):

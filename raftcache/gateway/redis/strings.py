@@ -9,10 +9,10 @@ from typing import Final
 
 from raftcache.gateway.redis import shortcuts
 from raftcache.gateway.redis.options import OF_GETEX, Options, delta_of, set_arguments
-from raftcache.gateway.redis.replies import OK, CommandError, array
-from raftcache.gateway.redis.table import ALL_KEYS, ONE_KEY, PAIRS, Command, Split, integer
+from raftcache.gateway.redis.replies import OK, CommandError, array, refusal
+from raftcache.gateway.redis.table import ALL_KEYS, ONE_KEY, PAIRS, Command, Split, integer, wrong_arity
 from raftcache.gateway.redis.view import UNSTATED, View
-from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN
+from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_value
 
 _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
 
@@ -118,34 +118,55 @@ def _setrange(view: View, arguments: list[bytes]) -> object:
         raise CommandError("ERR offset is out of range")
     value = view.value(arguments[1]) or b""
     if part:
-        bytes_max = view.limits.value_bytes_max
-        if offset + len(part) > bytes_max:
-            raise CommandError(f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {bytes_max})")
         value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
         view.put(arguments[1], value)
     return len(value)
 
 
+def _check_value(arguments: list[bytes], limits: KvLimits) -> None:
+    check_value(arguments[2], limits)
+
+
+def _check_setex(arguments: list[bytes], limits: KvLimits) -> None:
+    check_value(arguments[3], limits)
+
+
+def _check_pairs(arguments: list[bytes], limits: KvLimits) -> None:
+    if len(arguments) % 2 == 0:
+        raise wrong_arity(arguments[0].decode().lower())
+    for value in arguments[2::2]:
+        check_value(value, limits)
+
+
+def _check_setrange(arguments: list[bytes], limits: KvLimits) -> None:
+    try:
+        offset = integer(arguments[2])
+    except CommandError:
+        return  # Redis reports this when the command runs.
+    if arguments[3] and offset >= 0 and offset + len(arguments[3]) > limits.value_bytes_max:
+        raise refusal(f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {limits.value_bytes_max})")
+
+
 COMMANDS: Final[list[Command]] = [
     Command("get", 2, "readonly fast", ONE_KEY, _get, shortcut=shortcuts.GET),
-    Command("set", -3, "write denyoom", ONE_KEY, _set, shortcut=shortcuts.SET),
-    Command("setex", 4, "write denyoom", ONE_KEY, _set, shortcut=shortcuts.SET),
-    Command("psetex", 4, "write denyoom", ONE_KEY, _set, shortcut=shortcuts.SET),
-    Command("getset", 3, "write denyoom fast", ONE_KEY, _set, shortcut=shortcuts.SET),
-    Command("setnx", 3, "write denyoom fast", ONE_KEY, _setnx, shortcut=shortcuts.SETNX),
+    Command("set", -3, "write denyoom", ONE_KEY, _set, check=_check_value, shortcut=shortcuts.SET),
+    Command("setex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, shortcut=shortcuts.SET),
+    Command("psetex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, shortcut=shortcuts.SET),
+    Command("getset", 3, "write denyoom fast", ONE_KEY, _set, check=_check_value, shortcut=shortcuts.SET),
+    Command("setnx", 3, "write denyoom fast", ONE_KEY, _setnx, check=_check_value, shortcut=shortcuts.SETNX),
     Command("getdel", 2, "write fast", ONE_KEY, _getdel, shortcut=shortcuts.GETDEL),
     Command("getex", -2, "write fast", ONE_KEY, _getex),
     Command("mget", -2, "readonly fast", ALL_KEYS, _mget, split=Split(b"GET", array)),
-    Command("mset", -3, "write denyoom", PAIRS, _mset, split=Split(b"SET", lambda _: OK)),
-    Command("msetnx", -3, "write denyoom", PAIRS, _msetnx),
+    Command("mset", -3, "write denyoom", PAIRS, _mset, check=_check_pairs, split=Split(b"SET", lambda _: OK)),
+    Command("msetnx", -3, "write denyoom", PAIRS, _msetnx, check=_check_pairs),
     Command("incr", 2, "write denyoom fast", ONE_KEY, _incr, shortcut=shortcuts.INCR),
     Command("decr", 2, "write denyoom fast", ONE_KEY, _incr, shortcut=shortcuts.INCR),
     Command("incrby", 3, "write denyoom fast", ONE_KEY, _incr, shortcut=shortcuts.INCR),
     Command("decrby", 3, "write denyoom fast", ONE_KEY, _incr, shortcut=shortcuts.INCR),
     Command("incrbyfloat", 3, "write denyoom fast", ONE_KEY, _incrbyfloat),
-    Command("append", 3, "write denyoom fast", ONE_KEY, _append, shortcut=shortcuts.APPEND),
+    Command("append", 3, "write denyoom fast", ONE_KEY, _append, check=_check_value, shortcut=shortcuts.APPEND),
     Command("strlen", 2, "readonly fast", ONE_KEY, _strlen),
     Command("getrange", 4, "readonly", ONE_KEY, _getrange),
     Command("substr", 4, "readonly", ONE_KEY, _getrange),
-    Command("setrange", 4, "write denyoom", ONE_KEY, _setrange),
+    Command("setrange", 4, "write denyoom", ONE_KEY, _setrange, check=_check_setrange),
 ]

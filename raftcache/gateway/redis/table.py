@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftcache.gateway.redis.replies import CommandError, text
-from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key, check_value
+from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
 from raftcache.kv.operations import KeyOperation, Result
 
 if TYPE_CHECKING:
@@ -65,6 +65,7 @@ class Command:
         *,
         shortcut: Shortcut | None = None,
         split: Split | None = None,
+        check: Callable[[list[bytes], KvLimits], None] | None = None,
         find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
         rewrite: Callable[[Client, list[bytes]], list[bytes]] | None = None,
         serve: Callable[[Client, list[bytes]], object] | None = None,
@@ -81,6 +82,8 @@ class Command:
         self.run = run
         self.shortcut = shortcut
         self.split = split
+        self.check = check
+        """Raises `InvalidRequest` for arguments that Redis takes and raftcache does not. MULTI calls it when it queues the command."""
         self.find_keys = find_keys
         """For keys without fixed positions."""
         self.rewrite = rewrite
@@ -106,11 +109,8 @@ class Command:
         keys = self.keys(arguments)
         for key in keys:
             check_key(key, limits)
-        if self.positions[2] == 2:
-            if len(arguments) % 2 == 0:
-                raise wrong_arity(self.name)
-            for value in arguments[2::2]:
-                check_value(value, limits)
+        if self.check is not None:
+            self.check(arguments, limits)
         return keys
 
 

@@ -2,10 +2,12 @@
 
 Rules of this file:
 - EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused;
-- as in Redis, a command that fails inside EXEC undoes nothing;
+- as in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all of its slot;
+- what the arguments alone decide is refused before any slot is written: when the command is queued, or at the start of EXEC;
 - WATCH notes a mark of each key, and EXEC compares it. An absent key has nothing to mark, so its mark is the shard's revision,
   and the leader looks for the key in the history since then. If that is too short, EXEC aborts;
-- after a WATCH that got no answer from its shard, EXEC aborts: the client may not have waited for the error.
+- after a WATCH that failed where Redis' would not, EXEC does nothing: the client may not have waited for the error. If another attempt
+  may succeed, EXEC answers nil, as for a changed key. Otherwise it answers EXECABORT, so that the client does not retry for ever.
 
 Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both in flight beside the EXEC.
 """
@@ -17,8 +19,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode
-from raftcache.gateway.redis.spread import Call, Spread, slots_of
+from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode, error_text, refusal
+from raftcache.gateway.redis.spread import Call, SlotSizes, Spread, slots_of
 from raftcache.gateway.redis.table import ALL_KEYS, Command, Later
 from raftcache.gateway.redis.view import View
 from raftcache.gateway.redis.work import bytes_of
@@ -46,9 +49,15 @@ class Transaction:
         self.watched: dict[bytes, bytes] = {}
         """Marks by key, all in `namespace`."""
         self.namespace = ""
-        self.spoiled = False
-        """A WATCH has failed."""
+        self.watch_failure: RaftCacheError | None = None
+        """Why a WATCH has failed."""
+        self.sizes = SlotSizes()
+        """Of the queued commands."""
         self.held_bytes = 0
+
+    def is_pending(self) -> bool:
+        """Returns whether the client has begun a transaction with WATCH or MULTI."""
+        return self.open or bool(self.watched) or self.watch_failure is not None
 
     def queue(self, call: Call) -> None:
         """Raises: `CommandError`."""
@@ -57,6 +66,26 @@ class Transaction:
             raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
         self.held_bytes = size
         self.queued.append(call)
+        if call.command.serve is None:
+            self.sizes.add(call)
+
+
+def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheError) -> object:
+    """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
+    transaction, name = client.transaction, name.upper()
+    if name == b"EXEC":
+        client.transaction = Transaction()
+        return _discarded(error)
+    if transaction.open:
+        transaction.refused = True
+    elif name == b"WATCH" and isinstance(error, RaftCacheError):
+        transaction.watch_failure = error
+    return error
+
+
+def _discarded(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
+    reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
+    return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
 
 
 def mark_calls(keys: list[bytes]) -> list[Call]:
@@ -161,13 +190,21 @@ def _exec(client: Client, arguments: list[bytes]) -> object:
     client.transaction = Transaction()
     if transaction.refused:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-    if transaction.spoiled:
+    failure = transaction.watch_failure
+    if isinstance(failure, (InvalidRequest, PermissionDenied)):
+        raise _discarded(failure, "a refused WATCH: ")
+    if failure is not None:
         return _aborted(client)
     if transaction.watched and transaction.namespace != client.namespace:
         raise CommandError(_OTHER_DATABASE)
     if transaction.watched or client.strict:
         if reason := _why_not_atomic(mark_calls(list(transaction.watched)) + transaction.queued):
             raise CommandError(reason)
+    elif transaction.sizes.slot_count() > 1 or _why_not_atomic(transaction.queued):
+        try:
+            transaction.sizes.check(client.front.gateway.kv_limits)
+        except InvalidRequest as error:
+            raise _discarded(error) from None
     return Later(lambda done: _Exec(client, transaction, done).proceed())
 
 
@@ -187,9 +224,9 @@ def _watch(client: Client, arguments: list[bytes]) -> object:
     if transaction.open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     if transaction.watched and transaction.namespace != client.namespace:
-        raise CommandError(_OTHER_DATABASE)
+        return on_rejected(client, arguments[0], refusal(_OTHER_DATABASE))
     if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
-        raise CommandError(CROSSSLOT)
+        return on_rejected(client, arguments[0], refusal(CROSSSLOT))
 
     def note(done: Callable[[object], None], spread: Spread) -> None:
         if spread.failure is None:
@@ -198,7 +235,7 @@ def _watch(client: Client, arguments: list[bytes]) -> object:
             for key, mark in zip(keys, spread.replies(), strict=True):
                 transaction.watched.setdefault(key, mark)
         else:
-            transaction.spoiled = True
+            transaction.watch_failure = spread.failure
         done(spread.failure or "OK")
 
     return Later(lambda done: Spread(client, mark_calls(keys), partial(note, done)).start())

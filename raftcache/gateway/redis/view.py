@@ -9,8 +9,7 @@ Rules of this file:
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.errors import InvalidRequest
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, error_text
+from raftcache.gateway.redis.replies import CommandError, refusal, text
 from raftcache.gateway.redis.table import Table
 from raftcache.ids import Slot
 from raftcache.kv.lifetime import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind
@@ -97,18 +96,20 @@ class View:
         """The changed keys that got more than another TTL, with the bytes of their values."""
 
     def call(self, arguments: list[bytes]) -> object:
-        """Runs a command and returns its reply, which may be a `CommandError`. Raises: `Unread`."""
+        """Runs a command and returns its reply, which may be a `CommandError`.
+
+        Raises: `Unread`; `InvalidRequest` for a refusal that Redis does not have, after which the view must not be committed.
+        """
         try:
             command = self.table.find(arguments)
             if command.run is None:
-                return CommandError("ERR This Redis command is not allowed from script")
-            if any(slot_of(key) != self.slot for key in command.checked_keys(arguments, self.limits)):
-                return CommandError(CROSSSLOT)
+                raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
+            for key in command.checked_keys(arguments, self.limits):
+                if slot_of(key) != self.slot:
+                    raise refusal(f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS")
             return command.run(self, arguments)
         except CommandError as error:
             return error
-        except InvalidRequest as refusal:
-            return CommandError(error_text(refusal))
 
     def need(self, keys: list[bytes]) -> None:
         """Raises: `Unread` unless all the keys have been read."""

@@ -88,10 +88,10 @@ local function put(out, value, depth)
   return true
 end
 
--- `resp3`: the client speaks it. `booleans`: so does the script.
+-- `resp3`: the client speaks it. `booleans`: so does the script. Returns false if the value is too deep.
 function resp.encode(value, resp3, booleans)
   local out = { resp3 = resp3, booleans = booleans }
-  return put(out, value, 1) and table.concat(out) or "-ERR reached lua stack limit\r\n"
+  return put(out, value, 1) and table.concat(out)
 end
 
 return resp

@@ -60,6 +60,11 @@ local function ask(parts)
   return or_exit(pcall(receive))[1] or error("this run is void")
 end
 
+-- Refuses the script, whatever it catches: it has used something that Redis has and this sandbox lacks.
+local function missing(name)
+  ask({ "missing", name })
+end
+
 -- The library `redis` ------------------------------------------------------------------------------------------------
 
 local redis = {
@@ -68,6 +73,8 @@ local redis = {
   REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000F,
   log = function() end,
   replicate_commands = function() return true end,
+  breakpoint = function() return false end,
+  debug = function() end,
 }
 
 local function failure(text)
@@ -116,18 +123,24 @@ function redis.setresp(version)
 end
 
 function redis.set_repl(flags)
-  if flags ~= redis.REPL_ALL then error(failure("every write is replicated: only REPL_ALL is supported")) end
+  if flags ~= redis.REPL_ALL then missing("redis.set_repl() with other flags than REPL_ALL") end
 end
 
 -- Globals ------------------------------------------------------------------------------------------------------------
 
 local shared = { redis = redis, cjson = library("cjson"), cmsgpack = library("cmsgpack"), bit = library("bit") }
 for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select
-  setmetatable string table tonumber tostring type xpcall]]):gmatch("%S+") do
+  setmetatable string table tonumber tostring type]]):gmatch("%S+") do
   shared[name] = _G[name]
 end
-string.dump = nil
 getmetatable("").__metatable = false
+
+local MISSING_GLOBALS = { load = true, struct = true }
+for owner, name in ([[redis.acl_check_cmd cmsgpack.unpack_one cmsgpack.unpack_limit cjson.new cjson.decode_invalid_numbers
+  cjson.decode_max_depth cjson.encode_invalid_numbers cjson.encode_keep_buffer cjson.encode_max_depth
+  cjson.encode_number_precision cjson.encode_sparse_array string.dump]]):gmatch("(%w+)%.(%S+)") do
+  shared[owner][name] = function() missing(owner .. "." .. name .. "()") end
+end
 
 local randomseed = math.randomseed
 randomseed(first_seed)
@@ -154,6 +167,22 @@ function shared.unpack(list, first, last)
   return unpack(list, first, last)
 end
 
+-- Redis has no limit on a script's memory, so a script must not catch this one and go on.
+local function unless_out_of_memory(ok, ...)
+  -- `coroutine.wrap` puts a position in front of the message.
+  if not ok and type((...)) == "string" and (...):sub(-#NO_MEMORY) == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
+  return ok, ...
+end
+
+function shared.xpcall(...)
+  return unless_out_of_memory(xpcall(...))
+end
+
+local resume = coroutine.resume
+function coroutine.resume(...)
+  return unless_out_of_memory(resume(...))
+end
+
 local function with_plain_error(ok, ...)
   local text = not ok and type((...)) == "table" and rawget((...), "err")
   if type(text) == "string" then return false, text end
@@ -161,7 +190,7 @@ local function with_plain_error(ok, ...)
 end
 
 function shared.pcall(...)
-  return with_plain_error(pcall(...))
+  return with_plain_error(unless_out_of_memory(pcall(...)))
 end
 
 -- The other options would outlast the script.
@@ -180,6 +209,7 @@ end
 local on_first_use = {
   __index = function(used, name)
     local value = shared[name]
+    if MISSING_GLOBALS[name] then missing(name) end
     if value == nil then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
     used[name] = type(value) == "table" and read_only(value) or value
     return used[name]
@@ -190,6 +220,7 @@ local on_first_use = {
 
 -- The text of an error, and the script's line. A tail call leaves no line.
 local function locate(problem)
+  unless_out_of_memory(false, problem)
   local text = type(problem) ~= "table" and "ERR " .. tostring(problem) or rawget(problem, "err")
   local found = { text = type(text) == "string" and text or "ERR unknown error" }
   for level = 2, 20 do
@@ -235,7 +266,9 @@ local function serve_one()
     for i = 4, #request do table.insert(i - 3 <= key_count and keys or arguments, request[i]) end
     result = run(chunk, text, keys, arguments)
   end
-  return resp.encode(result, client_protocol == "3", protocol == 3)
+  local reply = resp.encode(result, client_protocol == "3", protocol == 3)
+  if not reply then pcall(missing, "a reply that is nested more than 100 deep") end
+  return reply or ""
 end
 
 return function()
