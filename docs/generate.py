@@ -81,7 +81,8 @@ def python_reference() -> str:
         *(f"### {each.__name__}\n\n{_text(each)}\n" for each in alike),
     ]
     parts.append("## Leases, locks and elections\n")
-    held = (raftcache.Lease, raftcache.Lock, raftcache.AsyncElection, raftcache.Election)
+    contexts = (raftcache.LeaseContext, raftcache.AsyncLeaseContext)
+    held = (raftcache.Lease, raftcache.Lock, *contexts, raftcache.AsyncElection, raftcache.Election)
     parts += [f"### {each.__name__}\n\n{_text(each)}\n" for each in held]
     parts += [_function("Election", each) for each in _methods(raftcache.Election)[1:]]
     for name, module in modules.items():

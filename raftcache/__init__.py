@@ -18,7 +18,7 @@ _HOMES = {
         "LockHeld",
         "LockLost",
     ),
-    "raftcache.client.holding": ("AsyncElection", "Election"),
+    "raftcache.client.holding": ("AsyncElection", "AsyncLeaseContext", "Election", "LeaseContext"),
     "raftcache.client.leases": ("Lease", "Lock"),
     "raftcache.client.ops": ("Operation",),
     "raftcache.client.options": ("Tls",),

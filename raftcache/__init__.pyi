@@ -12,7 +12,9 @@ from raftcache.client.errors import DeadlineExceeded as DeadlineExceeded
 from raftcache.client.errors import LockHeld as LockHeld
 from raftcache.client.errors import LockLost as LockLost
 from raftcache.client.holding import AsyncElection as AsyncElection
+from raftcache.client.holding import AsyncLeaseContext as AsyncLeaseContext
 from raftcache.client.holding import Election as Election
+from raftcache.client.holding import LeaseContext as LeaseContext
 from raftcache.client.leases import Lease as Lease
 from raftcache.client.leases import Lock as Lock
 from raftcache.client.ops import Operation as Operation

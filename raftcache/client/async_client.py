@@ -3,7 +3,6 @@
 import asyncio
 import os
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -17,7 +16,7 @@ from raftcache.client.results import EventKind
 
 if TYPE_CHECKING:
     # As in `sync_client`.
-    from raftcache.client.holding import AsyncElection
+    from raftcache.client.holding import AsyncElection, AsyncLeaseContext
     from raftcache.client.leases import Lease, Lock
     from raftcache.client.pipelines import AsyncPipeline
     from raftcache.client.watch import AsyncWatch
@@ -70,12 +69,11 @@ class AsyncClient(AsyncMethods, Configured):
 
     def lease(
         self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
-    ) -> "AbstractAsyncContextManager[Lease[asyncio.Event]]":
+    ) -> "AsyncLeaseContext[Lease[asyncio.Event]]":
         """See `Client.lease`; for `async with`."""
         from raftcache.client import holding, leases
 
-        driver = self._here()
-        return holding.hold_async(driver, leases.Lease(driver.core, asyncio.Event(), key, ttl))
+        return holding.AsyncLeaseContext(self._here, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -84,14 +82,11 @@ class AsyncClient(AsyncMethods, Configured):
         ttl: Duration = DEFAULT_LEASE_TTL,
         wait: float | None = None,
         value: str | bytes = b"",
-    ) -> "AbstractAsyncContextManager[Lock[asyncio.Event]]":
+    ) -> "AsyncLeaseContext[Lock[asyncio.Event]]":
         """See `Client.lock`; for `async with`."""
         from raftcache.client import holding, leases
 
-        driver = self._here()
-        return holding.hold_async(
-            driver, leases.Lock(driver.core, asyncio.Event(), name, ttl, wait, value), ensure=True
-        )
+        return holding.AsyncLeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
 
     def election(self, name: str | bytes) -> "AsyncElection":
         """An election, to campaign in or to observe: see `Election`."""

@@ -41,7 +41,7 @@ class ConditionFailed(RaftCacheError):
 
 
 class LockHeld(RaftCacheError):
-    """Somebody else held the lock for all of `wait`. `holder` is who held it last."""
+    """Somebody else held the lock for all of `wait`, or the caller holds it already. `holder` is who held it last."""
 
     reason = "LOCK_HELD"
     definite = True

@@ -1,9 +1,16 @@
-"""The `with` blocks of leases, locks and elections: a thread or a task runs `Lease.keeping` beside them. `leases` decides."""
+"""The `with` blocks and decorators of leases, locks and elections. `leases` decides; a thread or a task here runs its renewals.
+
+`Client.lock` and its relatives return a `LeaseContext`, which only describes what to ask for. Each `with` block and each call of a
+decorated function makes a `Lease` of its own, so one context may be used any number of times, by any threads or tasks at once.
+"""
 
 import asyncio
+import functools
+import inspect
 import os
+import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -11,60 +18,206 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import Any, TypeVar
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType, TracebackType
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.calls import lock_holder
+from raftcache.client.course import Core
 from raftcache.client.expiry import Duration
 from raftcache.client.keys import encode_key
-from raftcache.client.leases import Lease, Lock, next_holder
+from raftcache.client.leases import Lease, Lock, lock_factory, next_holder
 from raftcache.client.options import DEFAULT_LEASE_TTL
 from raftcache.client.results import Holder
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.errors import RaftCacheError
 
+P = ParamSpec("P")
+T = TypeVar("T")
 Held = TypeVar("Held", bound=Lease[Any])
 
 LINGER_SECONDS = 1.0
 """Many times what a write takes, and all that an outage adds to a cancellation."""
 
-
-@contextmanager
-def hold(driver: SyncDriver, held: Held, *, ensure: bool = False) -> Iterator[Held]:
-    """Acquires, keeps and releases. `ensure`: a block that ends well raises if it has lost what it held."""
-    keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
-    try:
-        driver.run(held.asking())
-        driver.run(held.acquiring())
-        keeper.start()
-        yield held
-        if ensure:
-            held.ensure()
-    finally:
-        # A forked child leaves the lease to its parent.
-        if driver.process_id == os.getpid():
-            driver.run(held.releasing())
-            if keeper.is_alive():
-                keeper.join()
+_HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raftcache_held_locks", default=())
+"""The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
 
 
-@asynccontextmanager
-async def hold_async(driver: AsyncDriver, held: Held, *, ensure: bool = False) -> AsyncIterator[Held]:
-    """As `hold`."""
-    try:
-        await _ask(driver, held)
-        await driver.run(held.acquiring())
-        # A TaskGroup would wrap what the caller's block raises.
-        keeper = driver.loop.create_task(driver.run(held.keeping()), name="raftcache-keep-alive")
+class LeaseContext(Generic[Held]):
+    """What `Client.lease`, `Client.lock` and `Election.campaign` return: a context manager that is also a decorator.
+
+    Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the object.
+    A decorated function cannot see `lost`, so its call raises `LockLost` or `LeaseExpired` at the end if it lost what it held.
+    """
+
+    def __init__(
+        self, here: Callable[[], SyncDriver], new: Callable[[Core, threading.Event], Held], *, ensure: bool = False
+    ) -> None:
+        self._here = here
+        self._new = new
+        self._ensure = ensure
+        self._blocks: _OpenBlocks[AbstractContextManager[Held]] = _OpenBlocks()
+
+    def __enter__(self) -> Held:
+        manager = self._hold(ensure=self._ensure)
+        held = manager.__enter__()
+        self._blocks.add(manager, sys._getframe(1), threading.get_ident())
+        return held
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """Decorates a plain function. Raises: `TypeError` for a function whose body runs after its call has returned."""
+        _check_decorated(function, is_async=False)
+
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self._hold(ensure=True):
+                result = function(*args, **kwargs)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError(f"{function!r} returns a coroutine, which would run unprotected: use `async with`")
+                return result
+
+        return call
+
+    @contextmanager
+    def _hold(self, *, ensure: bool) -> Iterator[Held]:
+        """Acquires, renews and releases a new lease. With `ensure`, a block that ends normally raises if it has lost the lease."""
+        driver = self._here()
+        held = self._new(driver.core, threading.Event())
+        keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
         try:
+            with _refusing_reentry(held, threading.get_ident()):
+                driver.run(held.asking())
+                driver.run(held.acquiring())
+            keeper.start()
             yield held
             if ensure:
                 held.ensure()
         finally:
-            keeper.cancel()
-            await asyncio.wait([keeper])
-    finally:
-        await driver.run(held.releasing())
+            # A forked child leaves the lease to its parent.
+            if driver.process_id == os.getpid():
+                driver.run(held.releasing())
+                if keeper.is_alive():
+                    keeper.join()
+
+
+class AsyncLeaseContext(Generic[Held]):
+    """The `LeaseContext` of an `AsyncClient`, for `async with` and for decorating an `async def`. Tasks may share the object."""
+
+    def __init__(
+        self, here: Callable[[], AsyncDriver], new: Callable[[Core, asyncio.Event], Held], *, ensure: bool = False
+    ) -> None:
+        self._here = here
+        self._new = new
+        self._ensure = ensure
+        self._blocks: _OpenBlocks[AbstractAsyncContextManager[Held]] = _OpenBlocks()
+
+    async def __aenter__(self) -> Held:
+        manager, frame = self._hold(ensure=self._ensure), sys._getframe(1)
+        held = await manager.__aenter__()
+        self._blocks.add(manager, frame, asyncio.current_task())
+        return held
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+        """Decorates a coroutine function. Raises: `TypeError` for any other function."""
+        _check_decorated(function, is_async=True)
+
+        @functools.wraps(function)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            async with self._hold(ensure=True):
+                return await function(*args, **kwargs)
+
+        return call
+
+    @asynccontextmanager
+    async def _hold(self, *, ensure: bool) -> AsyncIterator[Held]:
+        """Acquires, renews and releases a new lease. With `ensure`, a block that ends normally raises if it has lost the lease."""
+        driver = self._here()
+        held = self._new(driver.core, asyncio.Event())
+        try:
+            with _refusing_reentry(held, asyncio.current_task()):
+                await _ask(driver, held)
+                await driver.run(held.acquiring())
+            # A TaskGroup would wrap what the caller's block raises.
+            keeper = driver.loop.create_task(driver.run(held.keeping()), name="raftcache-keep-alive")
+            try:
+                yield held
+                if ensure:
+                    held.ensure()
+            finally:
+                keeper.cancel()
+                await asyncio.wait([keeper])
+        finally:
+            await driver.run(held.releasing())
+
+
+@dataclass(slots=True, eq=False)
+class _Block(Generic[T]):
+    """A `with` block that has begun: the context manager that ends it, and the stack frame and thread or task that began it."""
+
+    manager: T
+    frame: FrameType
+    owner: object
+
+
+class _OpenBlocks(Generic[T]):
+    """The blocks of one context that have not ended yet.
+
+    Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame, even in a
+    generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or task.
+    """
+
+    def __init__(self) -> None:
+        self._blocks: list[_Block[T]] = []
+
+    def add(self, manager: T, frame: FrameType, owner: object) -> None:
+        """Records a block that `frame` has begun in the thread or task `owner`."""
+        self._blocks.append(_Block(manager, frame, owner))
+
+    def take(self, frame: FrameType, owner: object) -> T:
+        """Removes the block that is ending, and returns its manager. Raises: `RuntimeError` if that could be any of several."""
+        blocks = self._blocks.copy()
+        own = [each for each in blocks if each.frame is frame] or [each for each in blocks if each.owner == owner]
+        if not own and len(blocks) != 1:
+            raise RuntimeError("a shared lock or lease must be left by the thread or task that entered it")
+        block = (own or blocks)[-1]
+        self._blocks.remove(block)
+        return block.manager
+
+
+@contextmanager
+def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
+    """Surrounds the acquisition of `wanted`. Raises: `LockHeld` if it is a lock that the thread or task `owner` holds already."""
+    # A task inherits the context of its creator, and may wait for the creator's lock.
+    held = [(owner, lock) for holder, lock in _HELD_LOCKS.get() if holder == owner and not lock.lost.is_set()]
+    for _, lock in held:
+        lock.check_not_blocking(wanted)
+    yield
+    if isinstance(wanted, Lock):
+        _HELD_LOCKS.set((*held, (owner, wanted)))
+
+
+def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
+    """Raises: `TypeError` unless the whole body of `function` would run while the lease is held."""
+    for layer in (function, inspect.unwrap(function)):
+        if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
+            raise TypeError(
+                f"{function!r} is a generator, which runs after its call has returned: use `with` inside it"
+            )
+    if inspect.iscoroutinefunction(function) != is_async:
+        raise TypeError(f"{function!r}: decorate `def` with a Client, and `async def` with an AsyncClient")
 
 
 async def _ask(driver: AsyncDriver, held: Lease[Any]) -> None:
@@ -88,13 +241,12 @@ class Election:
 
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
-    ) -> AbstractContextManager[Lock[threading.Event]]:
+    ) -> LeaseContext[Lock[threading.Event]]:
         """Waits to be elected, and leads for a `with` block, or until `lost`. Leave the block to resign. Observers see `value`.
 
-        Raises: `LockHeld` after `wait` seconds.
+        Raises: `LockHeld` after `wait` seconds, or at once if this thread leads already.
         """
-        driver = self._here()
-        return hold(driver, Lock(driver.core, threading.Event(), self._name, ttl, wait, value))
+        return LeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
 
     def leader(self) -> Holder | None:
         """Who leads now."""
@@ -121,10 +273,9 @@ class AsyncElection:
 
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
-    ) -> AbstractAsyncContextManager[Lock[asyncio.Event]]:
+    ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
         """See `Election.campaign`."""
-        driver = self._here()
-        return hold_async(driver, Lock(driver.core, asyncio.Event(), self._name, ttl, wait, value))
+        return AsyncLeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
 
     async def leader(self) -> Holder | None:
         """See `Election.leader`."""

@@ -5,6 +5,7 @@ counts from before it sent it, and trusts only `TRUSTED` of it.
 """
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
@@ -67,6 +68,22 @@ def next_holder(core: Core, name: bytes, known: Holder | None) -> Flow[Holder | 
 # --- What a `with` block holds --------------------------------------------------------------------------------------
 
 
+def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[Core, Signal], Lease[Signal]]":
+    """Returns a function that makes a new `Lease` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    data, ttl_ms = encode_key(key), milliseconds("ttl", ttl)
+    return lambda core, lost: Lease(core, lost, data, ttl_ms)
+
+
+def lock_factory(
+    name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
+) -> "Callable[[Core, Signal], Lock[Signal]]":
+    """Returns a function that makes a new `Lock` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    key, ttl_ms = encode_key(name), milliseconds("ttl", ttl)
+    wait_seconds = math.inf if wait is None or wait == math.inf else seconds("wait", wait)
+    data = value.encode() if isinstance(value, str) else value
+    return lambda core, lost: Lock(core, lost, key, ttl_ms, wait_seconds, data)
+
+
 class Lease(Generic[Signal]):
     """A lease that is kept alive: what `Client.lease` gives. Pass it as `lease=`; `id` is its number.
 
@@ -74,12 +91,12 @@ class Lease(Generic[Signal]):
     `ensure()` raises `LeaseExpired` from then on.
     """
 
-    def __init__(self, core: Core, lost: Signal, key: str | bytes, ttl: Duration) -> None:
+    def __init__(self, core: Core, lost: Signal, key: bytes, ttl_ms: int) -> None:
         self.id = 0
         self._core = core
         self._lost = lost
-        self._key = encode_key(key)
-        self._ttl_ms = milliseconds("ttl", ttl)
+        self._key = key
+        self._ttl_ms = ttl_ms
         self._period = self._ttl_ms / 1000 / RENEWALS_PER_TTL
         self._renewed_at = -math.inf
         """When the last grant or renewal that succeeded was first sent."""
@@ -159,13 +176,11 @@ class Lock(Lease[Signal]):
     and pass on; `ensure()` raises `LockLost` from then on.
     """
 
-    def __init__(
-        self, core: Core, lost: Signal, name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
-    ) -> None:
-        super().__init__(core, lost, name, ttl)
+    def __init__(self, core: Core, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
+        super().__init__(core, lost, name, ttl_ms)
         self.token = 0
-        self._wait = math.inf if wait is None or wait == math.inf else seconds("wait", wait)
-        self._value = value.encode() if isinstance(value, str) else value
+        self._wait = wait
+        self._value = value
         self._holder: Holder | None = None
         """By the last answer."""
 
@@ -178,6 +193,14 @@ class Lock(Lease[Signal]):
         """Raises: `LockLost` if it is lost. Asks nobody."""
         if self.lost.is_set():
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
+
+    def check_not_blocking(self, wanted: Lease[Any]) -> None:
+        """Raises: `LockHeld` if `wanted`, which this lock's holder asks for, is the same lock of the same client."""
+        if isinstance(wanted, Lock) and wanted._core is self._core and wanted._key == self._key:
+            raise LockHeld(
+                f"this thread or task holds the lock {self._key!r} already, and a lock is not reentrant",
+                holder=self._holder,
+            )
 
     def acquiring(self) -> Flow[None]:
         """Once the cluster has answered, a waiter outlasts its outages, and queues again if its claim has expired."""

@@ -3,7 +3,6 @@
 import os
 import threading
 from collections.abc import Iterable
-from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -17,7 +16,7 @@ from raftcache.client.sync_driver import SyncDriver, SyncTransport
 
 if TYPE_CHECKING:
     # Imported by who uses it: a command of one key does not pay for it.
-    from raftcache.client.holding import Election
+    from raftcache.client.holding import Election, LeaseContext
     from raftcache.client.leases import Lease, Lock
     from raftcache.client.pipelines import Pipeline
     from raftcache.client.watch import Watch
@@ -69,14 +68,11 @@ class Client(SyncMethods, Configured):
 
         return Pipeline(self._here(), self._options.timeout_of(timeout), whole("window", window, lo=1))
 
-    def lease(
-        self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
-    ) -> "AbstractContextManager[Lease[threading.Event]]":
+    def lease(self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL) -> "LeaseContext[Lease[threading.Event]]":
         """A lease for keys in the slot of `key`, kept alive for a `with` block and revoked at its end: see `Lease`."""
         from raftcache.client import holding, leases
 
-        driver = self._here()
-        return holding.hold(driver, leases.Lease(driver.core, threading.Event(), key, ttl))
+        return holding.LeaseContext(self._here, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -85,17 +81,18 @@ class Client(SyncMethods, Configured):
         ttl: Duration = DEFAULT_LEASE_TTL,
         wait: float | None = None,
         value: str | bytes = b"",
-    ) -> "AbstractContextManager[Lock[threading.Event]]":
-        """Holds a lock for a `with` block: see `Lock`. Waiters get it in the order of their arrival. It is not reentrant.
+    ) -> "LeaseContext[Lock[threading.Event]]":
+        """Holds a lock for a `with` block, or for each call of a decorated function: see `Lock` and `LeaseContext`.
 
-        It passes on `ttl` seconds after its holder has died. Others see `value` in `lock_holder`.
+        Waiters get it in the order of their arrival. It passes on `ttl` seconds after its holder has died. Others see `value` in
+        `lock_holder`.
 
-        Raises: `LockHeld` after `wait` seconds (0: at once; None: never); `LockLost` at the end of a block that lost it.
+        Raises: `LockHeld` after `wait` seconds (0: at once; None: never), and at once if this thread holds the lock already;
+        `LockLost` at the end of a block that lost it.
         """
         from raftcache.client import holding, leases
 
-        driver = self._here()
-        return holding.hold(driver, leases.Lock(driver.core, threading.Event(), name, ttl, wait, value), ensure=True)
+        return holding.LeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
 
     def election(self, name: str | bytes) -> "Election":
         """An election, to campaign in or to observe: see `Election`."""

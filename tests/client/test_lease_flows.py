@@ -6,6 +6,7 @@ import pytest
 
 from raftcache import Lock, LockLost
 from raftcache.client.failure import overdue
+from raftcache.client.leases import lock_factory
 from raftcache.v1.lease_pb2 import KeepAliveResponse, LockResponse, ObserveLockResponse
 from tests.client.scripted import Scripted
 
@@ -13,7 +14,7 @@ SILENCE = overdue("a node", sent=True)
 
 
 def acquired(script: Scripted) -> Lock[Event]:
-    lock = Lock(script.core, Event(), "name", 15, None, b"")
+    lock = lock_factory("name", 15, None, b"")(script.core, Event())
     script.run(lock.asking())
     script.run(lock.acquiring())
     return lock

@@ -107,9 +107,9 @@ def test_an_old_holder_is_fenced_in_any_slot(client: Client, name: str) -> None:
 
 
 @pytest.mark.parametrize("wait", [0, 0.05])
-def test_who_gives_up_leaves_the_queue(client: Client, name: str, wait: float) -> None:
+def test_who_gives_up_leaves_the_queue(cluster: Cluster, client: Client, name: str, wait: float) -> None:
     """And learns who holds the lock."""
-    with client.lock(name, ttl=LONG, value="first"):
+    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as other, other.lock(name, ttl=LONG, value="first"):
         with pytest.raises(LockHeld) as refused, client.lock(name, ttl=LONG, wait=wait):
             pytest.fail("two holders")
         assert (b"first", 0) == (refused.value.holder.value, client.lock_holder(name).waiting)
