@@ -65,7 +65,7 @@ class Request:
     slot: Slot
     """-1 where the request names a `shard` instead (sessions, per-shard scans)."""
     deadline_ns: int
-    """The request is answered by then, or a tick later."""
+    """The request is answered by then, or a tick later. Its front may lower it to give the request up."""
     shard: ShardId | None = None
     stamp: SessionStamp | None = None
     """Of a `PutMany`: of its first put; the others have the numbers after it."""

@@ -28,7 +28,7 @@ class Relay:
     def __init__(self, node: NodeId, surroundings: Surroundings, running: Callable[[], Engine]) -> None:
         self.handlers: dict[bytes, Callable[[bytes, Done], None]] = {}
         """By topic, a word. Fronts add theirs."""
-        self._node = node
+        self.node = node
         self._network = surroundings.network
         self.running = running
         """Raises `Unavailable` outside a cluster."""
@@ -47,13 +47,22 @@ class Relay:
         replica = self.running().local(shard)
         return replica is not None and replica.leads
 
+    def leader_of(self, shard: ShardId) -> NodeId | None:
+        """Returns the node that is believed to lead the shard, which may be this one. Raises: `Unavailable` outside a cluster."""
+        return self.running().places.known_leader(shard)
+
+    def doubt_leader(self, shard: ShardId) -> None:
+        """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
+        engine = self.running()
+        engine.places.learned_leader(shard, None, engine.router.retry)
+
     def reaches(self, node: NodeId) -> bool:
         """Whether the connection to another node is up."""
         return self._network.connected(node)
 
     def ask(self, node: NodeId, topic: bytes, message: bytes, done: Done, deadline_ns: int) -> None:
         """Sends a message to a node. If that is this one, `done` may be called at once."""
-        if node == self._node:
+        if node == self.node:
             self._handle(topic, message, done)
         else:
             payload = topic + b" " + message
@@ -68,7 +77,7 @@ class Relay:
                 engine.places.learned_leader(shard, None, engine.router.retry)
             done(outcome)
 
-        leader = self._node if self.leads(shard) else engine.places.leader_node(shard)
+        leader = self.leader_of(shard)
         if leader is None:
             answered(Unavailable(f"shard {shard} has no reachable leader"))
         else:
@@ -82,7 +91,7 @@ class Relay:
     def _handle(self, topic: bytes, message: bytes, done: Done) -> None:
         handler = self.handlers.get(topic)
         if handler is None:
-            done(Unavailable(f"node {self._node} does not serve {topic!r} yet"))
+            done(Unavailable(f"node {self.node} does not serve {topic!r} yet"))
         else:
             handler(message, done)
 

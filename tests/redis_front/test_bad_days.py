@@ -65,10 +65,10 @@ def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     """It takes a new number, and its first attempt is refused when it arrives after all."""
     fronts = Fronts()
     wire, other = fronts.connect(), fronts.connect()
-    other.call([b"SET", b"large", bytes(1 << 20)])
-    send_held(wire, "INCR n")
+    other.call([b"GETSET", b"large", bytes(1 << 20)])
+    send_held(wire, "INCRBYFLOAT n 1")
     other.call("GETDEL large")
-    assert [1] == wire.replies(1)
+    assert [b"1"] == wire.replies(1)
     fronts.nodes.let_go(fronts.nodes.held[0])
     fronts.nodes.run()
     assert b"1" == wire.call("GET n")
@@ -84,7 +84,7 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     fronts.nodes.run()
     fronts.nodes.lose_answers = lambda call: False
     front = wire.connection.client.front
-    close = CloseSession(front.courier._outlets[SHARD].session.id)
+    close = CloseSession(front.courier._outlets[SHARD, True].session.id)
     deadline_ns = front.gateway.clock.monotonic_ns() + 10**9
     front.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], OneReply(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
@@ -107,16 +107,18 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
     """The first attempt of a later one may still find room."""
     fronts = Fronts()
     nodes, (first, second, wire) = fronts.nodes, [fronts.connect() for _ in range(3)]
-    wire.call([b"SET", b"large", bytes(1 << 20)])
+    first.call([b"GETSET", b"large", bytes(1 << 20)])
     send_held(first, "INCRBYFLOAT slow1 1")
-    wire.call("GETDEL large")
+    send_held(fronts.connect(), "GETDEL large")
     send_held(second, "INCRBYFLOAT slow2 1")
-    send_held(wire, "INCR n")
-    late, nodes.hold_calls = nodes.held[-1], lambda call: b"slow" in call.payload
+    send_held(wire, "INCRBYFLOAT n 1")
+    late = nodes.held[-1]
+    nodes.let_go(nodes.held[1])
+    nodes.hold_calls = lambda call: b"slow" in call.payload
     for _ in range(15):
         fronts.tick()
     nodes.hold_calls = lambda call: b"slow2" in call.payload
-    assert [1] == wire.replies(1)
+    assert [b"1"] == wire.replies(1)
     nodes.let_go(late)
     nodes.run()
     assert b"1" == wire.call("GET n")

@@ -21,7 +21,7 @@ def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[
     """The retry gets the first attempt's reply, and leaves a later write alone."""
     fronts = Fronts()
     wire, leader = fronts.connect(), fronts.nodes.lead()
-    wire.call("SET n 1")
+    wire.pipeline("SET n 1", "GETSET n 1")  # Opens both sessions.
     fronts.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send(*commands)
     fronts.nodes.run()

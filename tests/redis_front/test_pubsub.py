@@ -54,7 +54,7 @@ def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> N
     fronts = Fronts()
     wire, subscriber, leader = fronts.connect(), fronts.connect(), fronts.nodes.lead()
     subscriber.call("SUBSCRIBE c")
-    wire.call("SET n 1")
+    wire.call("GETSET n 1")  # Opens the session of transactions.
     fronts.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send(*commands)
     assert [] == rest(subscriber)

@@ -5,12 +5,12 @@ Rules of this file:
 - each write has a number in the front's session. Once an attempt's outcome is unknown the write is *in doubt*: it keeps its number,
   and only an answer from the log ends the doubt. If none comes by the deadline, the client is told UNCERTAIN;
 - a refused write that is not in doubt gives its number back, so that it does not block the session's window;
-- an attempt gets only a part of the time: a leader that is cut off says nothing.
+- work is sent again only after a refusal without effect, or if its leader has changed or is silent (`attempts`);
+- overload is reported to the client at once. More attempts would add to it.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +21,7 @@ from raftcache.errors import (
     InvalidRequest,
     NamespaceNotFound,
     OutcomeUnknown,
+    Overloaded,
     QuotaExceeded,
     RaftCacheError,
     SessionExpired,
@@ -29,12 +30,23 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.attempts import Attempt, Attempts
 from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, decode_outcome, encode_job
+from raftcache.gateway.redis.outlets import SMALL_REPLY_BYTES_MAX, Outlet
 from raftcache.gateway.redis.replies import OK, CommandError, encode, refusal
-from raftcache.gateway.redis.work import Session, Work
+from raftcache.gateway.redis.work import Session, Work, bytes_of
 from raftcache.gateway.translation import failure_of
 from raftcache.ids import ShardId
-from raftcache.kv.operations import Failure, OpenSession, Put, PutMany, PutManyResult, SessionResult, SessionStamp
+from raftcache.kv.operations import (
+    Failure,
+    OpenSession,
+    Put,
+    PutMany,
+    PutManyResult,
+    SessionResult,
+    SessionStamp,
+    result_bytes,
+)
 from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import Consistency, Reply, Request
 from raftcache.node.results import ONE_BY_ONE
@@ -42,21 +54,8 @@ from raftcache.node.results import ONE_BY_ONE
 if TYPE_CHECKING:
     from raftcache.gateway.redis.front import RedisFront
 
-ATTEMPT_NS: Final = 1_000 * NS_PER_MS
-"""About an election timeout. A later attempt gets half of the time that has passed, if that is more."""
 PAUSE_SECONDS: Final = 0.02
 """Before another attempt."""
-
-
-class _Outlet:
-    """The way of writes into one shard."""
-
-    def __init__(self, shard: ShardId) -> None:
-        self.shard = shard
-        self.session: Session | None = None
-        self.opening = False
-        self.waiting: deque[Work] = deque()
-        """For a sequence number."""
 
 
 class _Puts:
@@ -79,9 +78,11 @@ class Courier:
         """Of this turn."""
         self._due: list[Work] = []
         self._paused: list[Work] = []
-        self._outlets: dict[ShardId, _Outlet] = {}
-        self._backed_up: dict[_Outlet, None] = {}
+        self._outlets: dict[tuple[ShardId, bool], Outlet] = {}
+        """By shard, and by `Work.small_reply`."""
+        self._backed_up: dict[Outlet, None] = {}
         """Those at which writes wait."""
+        self._attempts = Attempts(front, self._on_job_lost)
         self._requests: list[Request] = []
 
     def send(self, work: Work) -> None:
@@ -94,16 +95,18 @@ class Courier:
     def turn(self) -> None:
         """Sends all that can be sent."""
         self._now_ns = self._gateway.clock.monotonic_ns()
+        self._attempts.begin_turn()
         if self._due:
             due, self._due = self._due, []
             self._route(due)
         for outlet in list(self._backed_up):
             if outlet.session is not None:
-                self._number(outlet.waiting, outlet.session)
+                self._number(outlet, outlet.session)
+                self._refuse_overdue(outlet)
             elif outlet.waiting and not outlet.opening:
                 outlet.opening = True
-                deadline_ns = self._attempt_ends_ns(outlet.waiting[0])
-                self._requests.append(Request(outlet, OpenSession(), SHARD_WIDE, deadline_ns, outlet.shard))
+                deadline_ns = outlet.waiting[0].begun_ns + self._patience_ns
+                self._submit(Request(outlet, OpenSession(), SHARD_WIDE, deadline_ns, outlet.shard), outlet.shard)
             if not outlet.waiting:
                 del self._backed_up[outlet]
         if self._requests:
@@ -152,39 +155,48 @@ class Courier:
             work.operation = operation
 
     def _line_up(self, work: Work, shard: ShardId) -> None:
-        outlet = self._outlets.get(shard)
+        operation, limits = work.operation, self._gateway.kv_limits
+        if operation is None:
+            work.size, work.small_reply = sum(map(bytes_of, work.commands)), False
+        else:
+            work.size = operation.request_bytes()
+            work.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
+        outlet = self._outlets.get((shard, work.small_reply))
         if outlet is None:
-            outlet = self._outlets[shard] = _Outlet(shard)
-        outlet.waiting.append(work)
+            outlet = self._outlets[shard, work.small_reply] = Outlet(shard, limits)
+        outlet.add(work)
         self._backed_up[outlet] = None
 
-    def _number(self, waiting: deque[Work], session: Session) -> None:
-        """Sends as many writes as the session's window has room for."""
+    def _refuse_overdue(self, outlet: Outlet) -> None:
+        """Refuses the writes that have found no room in three quarters of their time. Sent later, they would end as UNCERTAIN."""
+        while outlet.waiting and self._now_ns - outlet.waiting[0].begun_ns > self._patience_ns * 3 // 4:
+            work = outlet.waiting.popleft()
+            work.client.lanes.give_up()
+            self._fail(work, DeadlineExpired(f"too many earlier writes wait for shard {outlet.shard}"))
+
+    def _number(self, outlet: Outlet, session: Session) -> None:
+        """Sends as many writes as the session has room for."""
         limits = self._gateway.kv_limits
         puts: _Puts | None = None
-        for _ in range(min(len(waiting), session.first_unacked + limits.session_window - session.next)):
-            work = waiting.popleft()
-            work.session, work.sequence = session, session.next
-            session.next += 1
+        while (work := outlet.take(session)) is not None:
             put = work.operation
             if not isinstance(put, Put) or not put.is_plain():
                 self._attempt_puts(puts, session.shard)
                 puts = None
                 self._attempt(work, session.shard)
                 continue
-            size = put.request_bytes()
             if (
                 puts is None
                 or put.ttl_ms != puts.operation.ttl_ms
                 or put.namespace != puts.operation.namespace
-                or puts.size + size > limits.value_bytes_max
+                or puts.size + work.size > limits.value_bytes_max
             ):
                 self._attempt_puts(puts, session.shard)
                 puts = _Puts(put)
             puts.works.append(work)
             puts.operation.keys.append(put.key)
             puts.operation.values.append(put.value)
-            puts.size += size
+            puts.size += work.size
         self._attempt_puts(puts, session.shard)
 
     def _attempt_puts(self, puts: _Puts | None, shard: ShardId) -> None:
@@ -195,17 +207,24 @@ class Courier:
             self._attempt(first, shard)
             return
         # `ordered` keeps the node from retrying: it would take `ONE_BY_ONE` for a refusal without effect.
-        deadline_ns = self._attempt_ends_ns(first)
-        self._requests.append(
-            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _stamp(first), ordered=True)
-        )
+        deadline_ns = first.begun_ns + self._patience_ns
+        self._submit(Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _stamp(first), ordered=True), shard)
+
+    def _submit(self, request: Request, shard: ShardId) -> None:
+        """Queues a request for the node. Its token becomes the owner of a new attempt, and the attempt becomes its token."""
+        attempt = self._attempts.begin(request.token, shard, self._waited_ns(request.deadline_ns))
+        request.token, attempt.request = attempt, request
+        self._requests.append(request)
+
+    def _waited_ns(self, deadline_ns: int) -> int:
+        return self._now_ns - (deadline_ns - self._patience_ns)
 
     def _attempt(self, work: Work, shard: ShardId) -> None:
-        deadline_ns, stamp, client = self._attempt_ends_ns(work), _stamp(work), work.client
+        deadline_ns, stamp, client = work.begun_ns + self._patience_ns, _stamp(work), work.client
         work.oldest = stamp is not None and stamp.sequence == stamp.first_unacked
         if work.operation is not None:
             consistency = Consistency.LINEARIZABLE if work.writes else client.consistency
-            self._requests.append(Request(work, work.operation, work.slot, deadline_ns, shard, stamp, consistency))
+            self._submit(Request(work, work.operation, work.slot, deadline_ns, shard, stamp, consistency), shard)
             return
         expected = work.expected or []
         job = Job(
@@ -220,37 +239,47 @@ class Courier:
             work.commands,
         )
         message, bytes_max = encode_job(job, self._now_ns), self._gateway.kv_limits.transaction_bytes_max
+        attempt = self._attempts.begin(work, shard, self._waited_ns(deadline_ns))
         try:
             if len(message) > bytes_max:
                 raise BatchTooLarge(
                     f"the commands on one slot have {len(message)} bytes; limits.transaction_bytes_max allows {bytes_max}"
                 )
-            self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, work), deadline_ns)
+            self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, attempt), deadline_ns)
         except RaftCacheError as failure:
-            self._on_error(work, failure)
-
-    def _attempt_ends_ns(self, work: Work) -> int:
-        now_ns = self._now_ns
-        return min(work.begun_ns + self._patience_ns, now_ns + max(ATTEMPT_NS, (now_ns - work.begun_ns) // 2))
+            self._on_job(attempt, failure)
 
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
         """See `ReplySink`."""
         for reply in replies:
-            token, result = reply.token, reply.result
+            attempt: Attempt = reply.token
+            token, result = attempt.owner, reply.result
+            self._attempts.end(attempt, answered=not isinstance(result, RaftCacheError))
             if isinstance(token, _Puts):
                 self._on_puts(token.works, reply)
-            elif isinstance(token, _Outlet):
+            elif isinstance(token, Outlet):
                 self._on_session(token, reply)
-            elif isinstance(result, (Failure, RaftCacheError)):
-                self._on_error(token, _error_of(reply))
             else:
-                work: Work = token
-                assert work.shortcut is not None, "only shortcuts go to the node"
-                assert work.operation is not None, "only shortcuts go to the node"
-                self._succeed(work, [encode(work.shortcut.reply(work.operation, result), work.client.protocol)])
+                assert isinstance(token, Work), f"{type(token).__name__} was never sent"
+                self._on_shortcut(token, reply)
         self._front.schedule()
+
+    def _on_shortcut(self, work: Work, reply: Reply) -> None:
+        result = reply.result
+        if isinstance(result, (Failure, RaftCacheError)):
+            self._on_error(work, _error_of(reply))
+            return
+        assert work.shortcut is not None, "only shortcuts go to the node"
+        assert work.operation is not None, "only shortcuts go to the node"
+        if work.writes and not work.small_reply:
+            self._note_reply(work, result_bytes(result))
+        self._succeed(work, [encode(work.shortcut.reply(work.operation, result), work.client.protocol)])
+
+    def _note_reply(self, work: Work, size: int) -> None:
+        if work.session is not None:
+            self._outlets[work.session.shard, work.small_reply].note_reply(size)
 
     def _on_puts(self, works: list[Work], reply: Reply) -> None:
         if isinstance(reply.result, PutManyResult) and not reply.result.refused:
@@ -264,7 +293,7 @@ class Courier:
         for work in works:
             self._on_error(work, error)
 
-    def _on_session(self, outlet: _Outlet, reply: Reply) -> None:
+    def _on_session(self, outlet: Outlet, reply: Reply) -> None:
         outlet.opening = False
         if isinstance(reply.result, SessionResult):
             outlet.session = Session(outlet.shard, reply.result.session)
@@ -275,11 +304,19 @@ class Courier:
         while outlet.waiting:
             self._on_error(outlet.waiting.popleft(), error)
 
-    def _on_job(self, work: Work, answer: bytes | RaftCacheError) -> None:
+    def _on_job_lost(self, attempt: Attempt) -> None:
+        self._on_job(attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not answer"))
+
+    def _on_job(self, attempt: Attempt, answer: bytes | RaftCacheError) -> None:
+        work = attempt.owner
+        assert isinstance(work, Work), f"{type(work).__name__} is no job"
+        if not self._attempts.end(attempt, answered=isinstance(answer, bytes)):
+            return
         self._front.schedule()
         if not isinstance(answer, bytes):
             self._on_error(work, answer)
             return
+        self._note_reply(work, len(answer))
         outcome = decode_outcome(answer)
         if outcome.refusal:
             work.in_doubt = False
@@ -292,8 +329,11 @@ class Courier:
     def _on_error(self, work: Work, error: RaftCacheError) -> None:
         session, native = work.session, work.operation is not None
         if session is not None:
-            if isinstance(error, SessionExpired) and self._outlets[session.shard].session is session:
-                self._outlets[session.shard].session = None
+            outlet = self._outlets[session.shard, work.small_reply]
+            if isinstance(error, SessionExpired) and outlet.session is session:
+                outlet.session = None
+            if isinstance(error, SessionWindow) and not work.small_reply:
+                outlet.note_reply(self._gateway.kv_limits.session_reply_bytes_max)
             if not error.definite:
                 work.in_doubt = True
             elif native and isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)):
@@ -314,6 +354,9 @@ class Courier:
         elif self._gateway.clock.monotonic_ns() >= work.begun_ns + self._patience_ns:
             work.client.lanes.give_up()
             self._fail(work, DeadlineExpired(error.message))
+        elif isinstance(error, SessionWindow) and not (work.in_doubt or work.small_reply):
+            # No pause: the outlet holds it back until the session has room.
+            self.send(work)
         else:
             if not self._paused:
                 self._front.loop.call_later(PAUSE_SECONDS, self._resume)
@@ -339,7 +382,9 @@ def _may_pass(work: Work, error: RaftCacheError) -> bool:
     """Whether another attempt is worth it."""
     if isinstance(error, SessionExpired):
         return not work.in_doubt
-    if isinstance(error, StorageFull) or (work.merged and error.metadata == CONTENDED):
+    if error.metadata == CONTENDED:
+        return work.in_doubt or not work.merged
+    if isinstance(error, (StorageFull, Overloaded)):
         return work.in_doubt
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
 
@@ -351,8 +396,7 @@ def _stamp(work: Work) -> SessionStamp | None:
 
 def _give_back(work: Work) -> None:
     if work.session is not None:
-        work.session.give_back(work.sequence)
-        work.session = None
+        work.session.give_back(work)
 
 
 def _error_of(reply: Reply) -> RaftCacheError:

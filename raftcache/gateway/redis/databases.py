@@ -13,7 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.gateway.redis.courier import ATTEMPT_NS, PAUSE_SECONDS
+from raftcache.gateway.redis.attempts import SILENCE_NS
+from raftcache.gateway.redis.courier import PAUSE_SECONDS
 from raftcache.gateway.redis.replies import SYNTAX, CommandError
 from raftcache.gateway.redis.rounds import Rounds, in_rounds, may_pass, shards_of
 from raftcache.gateway.redis.table import Command, Later, integer
@@ -131,7 +132,7 @@ class _Flush:
             self._answer("OK")
         elif not self._answered:
             gateway = self._front.gateway
-            deadline_ns = gateway.clock.monotonic_ns() + ATTEMPT_NS
+            deadline_ns = gateway.clock.monotonic_ns() + SILENCE_NS
             self._awaited = len(self._behind)
             requests = [
                 Request((shard, number), CountKeys(number), SHARD_WIDE, deadline_ns, shard)

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.edge.handlers import BUG
-from raftcache.errors import DeadlineExpired, InvalidRequest, Overloaded, RaftCacheError
+from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
 from raftcache.gateway.redis.lua.child import Child
 from raftcache.gateway.redis.replies import Encoded
 
@@ -114,7 +114,7 @@ class Interpreter:
             self._on_bug(error)
             return RaftCacheError(BUG)
         if status in (0, -signal.SIGKILL, -signal.SIGTERM):
-            return Overloaded(f"the process that runs scripts was killed, or cannot start: {error!r}")
+            return Unavailable(f"the process that runs scripts was killed, or cannot start: {error!r}")
         if status == -signal.SIGPROF:
             why = f"it used more than {self._cpu_ms} ms of CPU time (redis.script_cpu_ms)"
         elif status == EXIT_NO_MEMORY:

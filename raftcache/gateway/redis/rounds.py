@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
-from raftcache.gateway.redis.courier import ATTEMPT_NS, PAUSE_SECONDS
+from raftcache.gateway.redis.attempts import SILENCE_NS
+from raftcache.gateway.redis.courier import PAUSE_SECONDS
 from raftcache.gateway.redis.table import Later
 from raftcache.gateway.scan import all_shards
 from raftcache.gateway.translation import failure_of
@@ -74,7 +75,7 @@ class Errand:
             self._advance([])
         else:
             self._replies = {}
-            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + ATTEMPT_NS)
+            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + SILENCE_NS)
             requests = [
                 Request(number, operation, SHARD_WIDE, deadline_ns, shard)
                 for number, (shard, operation) in enumerate(self._questions)

@@ -21,11 +21,21 @@ class Session:
         self.id = number
         self.next = 1
         self.first_unacked = 1
+        self.in_flight_bytes = 0
+        """The `Work.size` of all writes that have a number."""
         self._returned: set[int] = set()
         """Sequence numbers above `first_unacked` that were given back."""
 
-    def give_back(self, sequence: int) -> None:
-        """Nobody will ask for the result of this number again."""
+    def number(self, work: Work) -> None:
+        """Gives a write the next sequence number."""
+        work.session, work.sequence = self, self.next
+        self.next += 1
+        self.in_flight_bytes += work.size
+
+    def give_back(self, work: Work) -> None:
+        """Takes a write's number back. Nobody will ask for the result of that number again."""
+        sequence, work.session = work.sequence, None
+        self.in_flight_bytes -= work.size
         if sequence != self.first_unacked:
             self._returned.add(sequence)
             return
@@ -61,6 +71,10 @@ class Work:
         self.namespace = 0
         self.operation: KeyOperation | None = None
         """What the shortcut made of it."""
+        self.size = 0
+        """The bytes that a write takes on its way to the leader, roughly."""
+        self.small_reply = False
+        """Whether the reply of a write is small whatever is stored; see `outlets`."""
         self.session: Session | None = None
         self.sequence = 0
         self.oldest = False
