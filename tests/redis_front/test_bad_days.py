@@ -308,6 +308,31 @@ def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     assert_nothing_is_held(fronts)
 
 
+def test_commands_that_arrived_before_a_close_are_run() -> None:
+    """They include those behind a command that runs alone, those beyond one turn, and a transaction after WATCH."""
+    fronts = Fronts()
+    wire, other = fronts.connect(), fronts.connect()
+    wire.send("PUBLISH c 1", *["INCR n"] * 300, "WATCH n", "MULTI", "INCR n", "EXEC", "SUBSCRIBE c", "PING")
+    wire.close()
+    fronts.until(lambda: wire.connection.lost)
+    assert [b"301", 0] == other.pipeline("GET n", "PUBLISH c 2")
+    assert_nothing_is_held(fronts)
+
+
+def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() -> None:
+    """They are counted while they wait, and an eviction drops them."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
+    wire.close()
+    fronts.nodes.run()
+    assert wire.connection.client.front.clients.held > 50_000
+    wire.connection.evict()
+    fronts.until(wire.connection.client.is_idle)
+    assert 0 == fronts.connect().call("EXISTS k")
+    assert_nothing_is_held(fronts)
+
+
 def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
     """They get no reply, so no limit on replies ends the turn."""
     wire = Fronts().connect()

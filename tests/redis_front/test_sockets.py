@@ -1,8 +1,10 @@
 """What needs real sockets: the wrong port, TLS, floods, and a node that stops."""
 
 import contextlib
+import fcntl
 import resource
 import socket
+import termios
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -84,6 +86,16 @@ def test_a_pipeline_is_sent_whole_before_a_reply_is_read(cluster: Cluster, count
         connection.sendall(b"".join(packed(*pair) for pair in pairs))
         connection.shutdown(socket.SHUT_WR)
         assert [value % number for number in range(count // 2)] == until_the_end(connection).split()[2::3]
+
+
+@pytest.mark.slow
+def test_commands_in_the_socket_of_a_client_that_has_gone_are_run(cluster: Cluster) -> None:
+    """The node has read only a part of them when the reset of the connection makes its next write fail."""
+    with connect(cluster) as connection:
+        connection.sendall(packed(*[[b"SET", b"gone", bytes(1000)], "INCR gone:count", "PING"] * 600))
+        wait_until(lambda: fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) == bytes(4), "all bytes to arrive")
+    with client_at(port_of(cluster)) as other:
+        wait_until(lambda: other.get("gone:count") == b"600", "all commands to run")
 
 
 @pytest.mark.long

@@ -2,6 +2,8 @@
 
 Rules of this file:
 - clients repeat what a closed connection left open. So a connection that is to end first answers all that it has received;
+- complete commands that have arrived are run, even if the client has gone. Until the last has begun, the connection stays under the
+  limits of its port;
 - many clients send a whole pipeline before they read. While a client takes no replies its commands wait, but are still received.
   `Clients` evicts it when that takes too much memory;
 - an idle connection stays: pools keep theirs for hours. TCP keepalive finds clients that have vanished.
@@ -10,7 +12,9 @@ Rules of this file:
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.addresses import format_address
@@ -31,6 +35,8 @@ TURN_BYTES_MAX: Final = 256 << 10
 TURN_COMMANDS_MAX: Final = 256
 """Parsed for one connection in a turn, empty ones included. A larger command is still parsed at once."""
 KEEPALIVE_PROBES: Final = 4
+LAST_READS_MAX: Final = 128
+"""Reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed: 32 MiB, the largest receive buffer that Linux has by default."""
 PAUSE_AWAITED_NS: Final = 3_000 * NS_PER_MS
 """When the node stops. A client that never pauses then gets the replies of what has begun, within the 5 s that fronts have."""
 LINGER_NS: Final = 500 * NS_PER_MS
@@ -46,13 +52,17 @@ class RedisConnection(asyncio.Protocol):
         self.born_ns: int = port.clients.clock.monotonic_ns()
         self.active_ns = self.born_ns
         self.held = 0
+        self.identities: list[str] = []
+        """The names in the verified client certificate."""
         self.lost = False
+        """Whether the socket has ended and no further command will begin. No limit counts its replies then, so they are dropped."""
         self._left_bytes = 0
         """What its commands still hold once it is lost. They count as `Gateway.unfinished`."""
         self._front = front
         self._port = port
         self._transport: Any = None
         """uvloop's transports are no subclasses of asyncio's."""
+        self._tls = False
         self._parser = Parser()
         self._touched = False
         self._reading = True
@@ -65,11 +75,6 @@ class RedisConnection(asyncio.Protocol):
         """It takes no further command."""
         self._closed_ns = 0
         self.client: Client = Client(front, self, number)
-
-    @property
-    def identities(self) -> list[str]:
-        """The names in the verified client certificate."""
-        return certificate_names(self._transport.get_extra_info("peercert") or {}) if self.is_open() else []
 
     @property
     def metadata(self) -> dict[str, str | bytes]:
@@ -93,7 +98,8 @@ class RedisConnection(asyncio.Protocol):
         if not self._port.welcome(self, tcp.fileno()):
             transport.abort()
             return
-        self._transport = transport
+        self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
+        self.identities = certificate_names(transport.get_extra_info("peercert") or {})
         self._front.connected[self.client.id] = self.client
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)
@@ -111,7 +117,7 @@ class RedisConnection(asyncio.Protocol):
         self._hung_up = True
         self.touch()
         # TLS knows no half-closed connection.
-        return self.is_open() and self._transport.get_extra_info("ssl_object") is None
+        return self.is_open() and not self._tls
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -121,10 +127,28 @@ class RedisConnection(asyncio.Protocol):
         self.touch()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._transport, self._parser, self.lost = None, Parser(), True
+        transport, self._transport, self._writable = self._transport, None, True
         self._front.connected.pop(self.client.id, None)
-        self._port.farewell(self)
+        if transport is None or self._quitting:
+            self._leave_port()
+        elif exc is not None and not self._tls:
+            self._read_rest(transport)
         self.touch()
+
+    def _read_rest(self, transport: Any) -> None:
+        """Takes what the kernel received before the socket failed. The transport closes the socket only after `connection_lost`."""
+        with suppress(OSError):
+            tcp = transport.get_extra_info("socket")
+            for _ in range(0 if tcp is None else LAST_READS_MAX):
+                data = os.read(tcp.fileno(), READ_AHEAD_BYTES_MAX)
+                if not data:
+                    break
+                self._parser.feed(data)
+
+    def _leave_port(self) -> None:
+        if not self.lost:
+            self._parser, self._quitting, self.lost = Parser(), True, True
+            self._port.farewell(self)
 
     # --- The turn -----------------------------------------------------------------------------------------------------
 
@@ -138,20 +162,22 @@ class RedisConnection(asyncio.Protocol):
         """Begins the commands that can begin, and writes the replies that are due."""
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
-        starved = gone or self._take_commands(now_ns)
+        starved = self._take_commands(now_ns)
         replies = client.take_replies(now_ns)
         self._touched = False
-        if gone:
+        if gone and starved:
+            if transport is None:
+                self._leave_port()
             client.let_go()
             self._front.gateway.unfinished.bytes += client.held_bytes - self._left_bytes
             self._left_bytes = client.held_bytes
             return
-        if replies and not self._closed_ns:
+        if replies and not gone and not self._closed_ns:
             transport.write(replies)
         if not starved and self._writable and client.is_ready():
             self.touch()
         reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
-        if reading != self._reading and not self._hung_up:
+        if reading != self._reading and not (self._hung_up or gone):
             self._reading = reading
             (transport.resume_reading if reading else transport.pause_reading)()
         self._charge()
@@ -184,8 +210,8 @@ class RedisConnection(asyncio.Protocol):
         return False
 
     def _charge(self) -> None:
-        held: int = self._transport.get_write_buffer_size()
-        held += self._parser.held_bytes() + self.client.held_bytes + self.client.transaction.held_bytes
+        held = self.buffered_bytes() + self._parser.held_bytes()
+        held += self.client.held_bytes + self.client.transaction.held_bytes
         self._port.clients.charge(held - self.held)
         self.held = held
 
@@ -232,5 +258,9 @@ class RedisConnection(asyncio.Protocol):
 
     def abort(self) -> None:
         self._touched = False  # A turn that raised has left it set.
+        self._quitting = True
         if self._transport is not None:
             self._transport.abort()
+        elif not self.lost:
+            self._leave_port()
+            self.touch()

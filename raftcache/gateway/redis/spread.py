@@ -156,7 +156,7 @@ class Spread:
 
     def take(self, places: list[int], replies: list[bytes]) -> None:
         """Notes the replies of one slot. Those for a client that is gone are dropped: no limit counts them."""
-        if self._client.connection.is_open():
+        if not self._client.connection.lost:
             for place, reply in zip(places, replies, strict=False):
                 self._pieces[place] = reply
             size = sum(map(len, replies))

@@ -153,7 +153,7 @@ class _Exec:
         self._client.front.loop.call_soon(self.proceed)
 
     def _note(self, place: int, reply: bytes) -> None:
-        if self._client.connection.is_open():
+        if not self._client.connection.lost:
             self._replies[place] = reply
             self._held_bytes += len(reply)
             self._client.hold(len(reply))
