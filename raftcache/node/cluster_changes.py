@@ -25,7 +25,7 @@ class ReplicaChange:
     """Replicas of a shard come and go (`membership`)."""
 
     action: str
-    """`add`, `remove`, `move`, `promote`; or `cancel`: whatever brings `incoming` is given up, if it is not too late."""
+    """`add`, `remove`, `move`, `promote`, `rebuild`; or `cancel`: whatever brings `incoming` is given up, if it is not too late."""
     incoming: ReplicaId = NO_REPLICA
     """Becomes a voter (0 = none)."""
     outgoing: ReplicaId = NO_REPLICA

@@ -16,7 +16,7 @@ PROBLEMS: Final = {
     "disk_slow": "find what else uses the disk, or replace it: docs/operating/slow-disk.md",
     "log_damaged": "the node repairs it; check its disk: docs/operating/corruption.md",
     "replica_in_limbo": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
-    "replica_stopped": "unless it is being rebuilt, remove the cause and restart its node; `raftcache events` has the story",
+    "replica_stopped": "the cluster replaces it after `heal.after`; sooner, remove the cause and restart its node. `raftcache events` says more",
     "replica_behind": "wait; if it lasts, `raftcache events --level warning` shows why snapshots fail",
     "replicas_differ": "check the memory and disks of their nodes: docs/operating/corruption.md",
     "members_differ": "wait; if it lasts: docs/operating/stuck-change.md",

@@ -3,16 +3,20 @@
 Counters only grow, and the one who asks computes the rates. So a lost answer loses nothing, and a report wakes no group.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.node.leaderships import Leaderships
+from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.log_delay import STUCK_NS, LogDelay
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
 from raftcache.node.settings import MS
 from raftcache.node.surroundings import Surroundings
+
+STOPPED_EVERY_TICKS = 10
+"""How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
 
 
 class Led(NamedTuple):
@@ -23,7 +27,7 @@ class Led(NamedTuple):
     state_bytes: int
     requests: int
     heard: list[NodeId]
-    """The nodes whose voters answer, the leader's included."""
+    """The nodes whose voters answer, the leader's first."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -40,6 +44,10 @@ class LoadReport:
     """It takes writes, its disk is not stuck, and it is not about to stop."""
     slow_disk: bool
     led: list[Led]
+    unreachable: list[NodeId] = field(default_factory=list)
+    """The members of the cluster to which the node has no connection."""
+    stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
+    """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
 
 
 def read_report(document: dict[str, Any]) -> LoadReport:
@@ -49,38 +57,69 @@ def read_report(document: dict[str, Any]) -> LoadReport:
         for shard, term, state_bytes, requests, heard in document["led"]
     ]
     at_ms, lost_ms, room_bytes = int(document["at_ms"]), int(document["lost_ms"]), int(document["room_bytes"])
-    return LoadReport(at_ms, lost_ms, room_bytes, bool(document["welcome"]), bool(document["slow_disk"]), led)
+    return LoadReport(
+        at_ms,
+        lost_ms,
+        room_bytes,
+        bool(document["welcome"]),
+        bool(document["slow_disk"]),
+        led,
+        unreachable=[NodeId(int(node)) for node in document["unreachable"]],
+        stopped_ms={ReplicaId(int(replica)): int(stopped_ms) for replica, stopped_ms in document["stopped_ms"]},
+    )
 
 
 class LoadReporter:
     """Writes this node's reports. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, leaderships: Leaderships, delay: LogDelay) -> None:
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        places: Places,
+        lifecycle: Lifecycle,
+        leaderships: Leaderships,
+        delay: LogDelay,
+    ) -> None:
         self._surroundings = surroundings
         self._places = places
+        self._lifecycle = lifecycle
         self._leaderships = leaderships
         self._delay = delay
         self._idle_ns = self._lost_ns = 0
+        self._stopped_ms: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Measures lost time. CPU time is taken off: a leadership that keeps this loop busy would do so on any node."""
+        """Measures lost time, and for how long replicas have been stopped.
+
+        CPU time is not lost time: a leadership that keeps this loop busy would do so on any node.
+        """
         surroundings = self._surroundings
         idle_ns = surroundings.clock.monotonic_ns() - surroundings.cpu_ns()
         if self._idle_ns:
             self._lost_ns += max(0, idle_ns - self._idle_ns - surroundings.settings.tick_ns)
         self._idle_ns = idle_ns
+        if self._places.ticks % STOPPED_EVERY_TICKS == 0:
+            passed_ms = STOPPED_EVERY_TICKS * surroundings.settings.tick_ns // MS
+            stopped = [replica.replica_id for replica in self._places.replicas.values() if replica.stopped]
+            self._stopped_ms = {
+                replica: self._stopped_ms[replica] + passed_ms if replica in self._stopped_ms else 0
+                for replica in [*stopped, *self._lifecycle.absent]
+            }
 
     def report(self, payload: bytes = b"") -> dict[str, Any]:
         """The answer to `KIND_LOAD`."""
         del payload
-        surroundings = self._surroundings
+        surroundings, places = self._surroundings, self._places
+        others = [node for node in places.directory.nodes if node != places.node]
         return {
             "at_ms": surroundings.clock.monotonic_ns() // MS,
             "lost_ms": self._lost_ns // MS,
             "room_bytes": surroundings.disk_free() - 2 * surroundings.settings.disk_free_bytes_min,
             "welcome": self._leaderships.welcome and self._delay.now_ns() < STUCK_NS,
             "slow_disk": self._delay.slow(),
-            "led": [self._led(replica) for replica in self._places.replicas.values() if replica.leads],
+            "led": [self._led(replica) for replica in places.replicas.values() if replica.leads],
+            "unreachable": [node for node in others if not surroundings.network.connected(node)],
+            "stopped_ms": list(self._stopped_ms.items()),
         }
 
     def _led(self, replica: Replica) -> Led:

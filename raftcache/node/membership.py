@@ -6,6 +6,7 @@
 Rules of this file:
 - a replica becomes a voter only when it has caught up (thesis §4.2.1), and old and new change places in *one* joint
   change (thesis §4.3), so no quorum is ever smaller than before and after;
+- a stopped voter that is rebuilt on its own node leaves first, because a node has one replica of a shard. It was no live voter anyway;
 - a voter is removed only while a majority of the others answers;
 - a leader that is to go hands over first; its successor does the rest;
 - a cancelled change is undone while the newcomer has no vote, and finished once it has one;
@@ -43,6 +44,8 @@ def with_replica_change(
     for named in (node, target):
         if named is not None and named not in directory.nodes:
             raise InvalidRequest(f"node {named} is not in the cluster; `raftcache node list` names its nodes")
+    if action == "rebuild":
+        return _with_rebuild(directory, shard, node, op_id)
     receiver, leaving = _ends(directory, shard, action, node, target)
     if receiver is None and leaving is None:
         return directory
@@ -66,6 +69,22 @@ def with_replica_change(
         f"shard {shard_id} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
         f"shows what it waits for){way_out}"
     )
+
+
+def _with_rebuild(directory: Directory, shard: DirectoryShard, node: NodeId, op_id: int) -> Directory:
+    """Lists a new replica in the place of the voter on `node`. The node creates it when the old one has left the group.
+
+    Raises: `PreconditionFailed` if the shard has a change, or no voter on that node.
+    """
+    old = shard.on_node(node)
+    if shard.change is not None or old is None or old.membership != "voter":
+        raise PreconditionFailed(
+            f"shard {shard.shard} has a change in progress, or no voter on node {directory.name_of(node)}"
+        )
+    new = DirectoryReplica(ReplicaId(directory.next_replica), node, "joining")
+    shard = replace(shard, replicas=tuple([new if placed == old else placed for placed in shard.replicas]))
+    directory = replace(directory, next_replica=directory.next_replica + 1)
+    return with_change(directory, shard, ReplicaChange("rebuild", new.replica, old.replica, op_id))
 
 
 def with_change_cancelled(directory: Directory, shard: DirectoryShard) -> Directory:
@@ -193,6 +212,8 @@ def next_step(
     if change.action == "cancel" and incoming not in voters:
         return _remove(incoming, raft) if incoming in learners else done
     leaves = outgoing in voters or outgoing in learners
+    if change.action == "rebuild" and leaves:
+        return HandOver() if outgoing == own else _remove(outgoing, raft)
     if incoming != NO_REPLICA and incoming not in voters:
         if incoming not in learners:
             learner = ConfigurationChange(add_learners=(incoming,))

@@ -86,7 +86,7 @@ def with_replicas(directory: Directory, goal: Replicas, op_id: int = 0) -> Direc
         directory, goal.shard, action=goal.action, node=goal.node, target=goal.target, op_id=op_id
     )
     if begun is not directory and goal.receiver is not None:
-        source = goal.node if goal.action == "move" else None
+        source = goal.node if goal.action in ("move", "rebuild") else None
         if why := unfit(directory, directory.shards[goal.shard], receiver=goal.receiver, source=source):
             raise PreconditionFailed(why)
     return begun
@@ -228,6 +228,16 @@ def with_cancel(directory: Directory, op_id: int, now_ms: int, why: str = BY_AN_
     removing = isinstance(goal, Replicas) and goal.receiver is None and op.state is OpState.RUNNING
     if removing or (isinstance(goal, Restoration) and goal.stage is not Stage.LOADING):
         raise PreconditionFailed(f"op {op.id} ({op.what}) is in its last step, which cannot be taken back")
+    if (
+        isinstance(goal, Replicas)
+        and goal.action == "rebuild"
+        and op.state is OpState.RUNNING
+        and why == BY_AN_OPERATOR
+    ):
+        raise PreconditionFailed(
+            f"op {op.id} ({op.what}) has given the stopped replica up, so a cancel would leave the shard a voter short. "
+            "If it is stuck, add a node: the replica is then rebuilt there"
+        )
     if isinstance(goal, Drain):
         directory = with_state(directory, drained(directory, goal), NodeState.ACTIVE)
     if isinstance(goal, (Decommission, Replace)):

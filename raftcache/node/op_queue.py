@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import OPS
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.directory import Directory
 from raftcache.node.kinds import KIND_LEADING
 from raftcache.node.leaderships import Leaderships
@@ -27,7 +27,7 @@ from raftcache.node.surroundings import Surroundings
 STEP_EVERY_TICKS: Final = 2
 """As often as shards' leaders take theirs."""
 GONE_NS: Final = 60_000 * MS
-"""A move to a node that is away, full or stuck for this long is given up. A restart takes less."""
+"""A move to a node that is away, full, stuck or out of its leader's reach for this long is given up. A restart takes less."""
 SILENT_ELECTIONS: Final = 3
 """A node that is away for so many election timeouts counts as leading nothing."""
 ASK_TIMEOUT_NS: Final = 1_000 * MS
@@ -57,6 +57,8 @@ class OpQueue:
         self._away_since_ns: dict[NodeId, int] = {}
         self._unable_since_ns: dict[NodeId, int] = {}
         """Of nodes that are full or stuck."""
+        self._blocked_since_ns: dict[tuple[ShardId, NodeId], int] = {}
+        """By shard and receiver: since when the shard's leader has been unable to fill the new replica."""
         self._leading: dict[tuple[int, NodeId], int] = {}
         """See `Facts.leading`."""
         self._at_rest: tuple[int, Facts] | None = None
@@ -69,7 +71,7 @@ class OpQueue:
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
         before, self._reported = self._reported, directory
         if catalog is None or not catalog.leads or directory.feature_level < OPS:
-            self._away_since_ns, self._unable_since_ns, self._leading = {}, {}, {}
+            self._away_since_ns, self._unable_since_ns, self._blocked_since_ns, self._leading = {}, {}, {}, {}
             return
         if directory is not before:
             for op in directory.ops.values():
@@ -118,7 +120,29 @@ class OpQueue:
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
         for op_id, node in draining:
             self._count_leaderships(op_id, node, now_ns)
-        return Facts(0, live, gone, dict(self._leading), full, stuck, self._planning.nearly_full_nodes())
+        receivers = self._planning.receivers()
+        return Facts(
+            0,
+            live,
+            gone,
+            dict(self._leading),
+            full,
+            stuck,
+            last_resorts=receivers.last_resorts,
+            blocked=receivers.blocked,
+            blocked_for_long=self._blocked_for_long(directory, receivers.blocked, now_ns),
+        )
+
+    def _blocked_for_long(
+        self, directory: Directory, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
+    ) -> set[tuple[ShardId, NodeId]]:
+        """Returns shard and receiver of the changes that have been `blocked` for `GONE_NS`."""
+        before, self._blocked_since_ns = self._blocked_since_ns, {}
+        for shard, nodes in blocked.items():
+            receiver = directory.shards[shard].receiver() if shard in directory.shards else None
+            if receiver is not None and receiver in nodes:
+                self._blocked_since_ns[shard, receiver] = before.get((shard, receiver), now_ns)
+        return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GONE_NS}
 
     def _count_leaderships(self, op_id: int, node: NodeId, now_ns: int) -> None:
         settings, question = self._surroundings.settings, _NUMBER.pack(op_id)

@@ -2,12 +2,13 @@
 
 Rules of this file:
 - nothing is remembered between two steps, so the catalog's next leader goes on where the last one stood;
-- at most `ops.moves-max` replicas are filled at once. A change that waits for a dead, full or stuck node does not count: it would block
-  healing;
+- at most `ops.moves-max` replicas are filled at once. A change that waits for a dead, full or stuck node, or for a broken link, does
+  not count: it would block healing;
 - one replica may always move off a dead node, unless the limit is 0: the other moves may be stuck for a reason that is not seen here;
 - single changes go first, because healing is made of them; then nodes that are down, then the others, the oldest op first;
 - a change begins only if its shard has a live majority and its receiver is live. Voters only *move* off a leaving node, so no
-  shard has fewer live voters afterwards.
+  shard has fewer live voters afterwards;
+- a receiver is judged by the shard's leader, which must fill it, and not only by the catalog's leader.
 """
 
 from collections import defaultdict
@@ -17,7 +18,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.cluster_changes import ReplicaChange
-from raftcache.node.directory import Directory, DirectoryShard, NodeState, spans, without_node
+from raftcache.node.directory import Directory, DirectoryNode, DirectoryShard, NodeState, spans, without_node
 from raftcache.node.membership import with_change_cancelled
 from raftcache.node.op_filing import drained, unfit, with_cancel, with_replicas
 from raftcache.node.ops import OPERATOR, Decommission, Drain, Op, OpState, Origin, Replace, Replicas, names
@@ -40,8 +41,20 @@ class Facts:
     """Nodes that refuse writes for lack of disk or memory."""
     stuck: set[NodeId] = field(default_factory=set)
     """Nodes that answer while their disks do not."""
-    nearly_full: set[NodeId] = field(default_factory=set)
-    """Nodes that one more replica may fill. They get it only if no other node can."""
+    last_resorts: set[NodeId] = field(default_factory=set)
+    """Nodes that one more replica may fill, or on which one has failed lately. They get it only if no other node can."""
+    blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
+    """By shard: the nodes on which its leader cannot fill a replica, each with what that would wait for."""
+    blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
+    """Shard and receiver of the changes that have been blocked for so long that they are given up."""
+
+    def hopeless(self, shard: ShardId, receiver: DirectoryNode) -> str:
+        """Returns why the shard's change that fills a replica on `receiver` is to be given up; empty if it is not."""
+        if receiver.node in self.gone:
+            return f"node {receiver.name} is down, full or stuck"
+        if (shard, receiver.node) in self.blocked_for_long:
+            return f"it waited in vain for {self.blocked[shard][receiver.node]}"
+        return ""
 
 
 def advance(directory: Directory, facts: Facts) -> Directory:
@@ -76,20 +89,19 @@ def _with_record(directory: Directory, shard: DirectoryShard, change: ReplicaCha
 def _without_hopeless(directory: Directory, shard: DirectoryShard, change: ReplicaChange, facts: Facts) -> Directory:
     """Cancels a change that would block its shard for ever. An op of a whole node then chooses again."""
     coming = shard.replica(change.incoming)
-    if coming is None:
+    if coming is None or change.action == "rebuild":
         return directory
     receiver = directory.nodes[coming.node]
     leaves = receiver.state is NodeState.LEAVING
+    why = f"node {receiver.name} is leaving" if leaves else facts.hopeless(shard.shard, receiver)
     op = directory.ops.get(change.id)
     # A repair waits: nothing else records that the shard lacks a voter.
     repairs = change.action != "move" and (op is None or op.origin.by != OPERATOR.by)
-    if not leaves and (repairs or receiver.node not in facts.gone):
+    if not why or (repairs and not leaves):
         return directory
     if op is None or not isinstance(op.goal, Replicas):
         return with_change_cancelled(directory, shard)
-    return with_cancel(
-        directory, op.id, facts.now_ms, f"node {receiver.name} {'is leaving' if leaves else 'is down, full or stuck'}"
-    )
+    return with_cancel(directory, op.id, facts.now_ms, why)
 
 
 def has_majority(shard: DirectoryShard, live: set[NodeId], *, without: NodeId | None = None) -> bool:
@@ -155,7 +167,7 @@ class Steps:
             return f"node {self.directory.short_name(receiver)} to have room"
         if receiver is not None and receiver in self._facts.stuck:
             return f"the disk of node {self.directory.short_name(receiver)} to answer"
-        return ""
+        return "" if receiver is None else self._facts.blocked.get(shard.shard, {}).get(receiver, "")
 
     # --- One replica ----------------------------------------------------------------------------------------------------
 
@@ -172,6 +184,8 @@ class Steps:
             return op.ended(OpState.DONE, facts.now_ms)
         if receiver is not None and receiver in facts.gone:
             return op.ended(OpState.FAILED, facts.now_ms, f"node {begun.short_name(receiver)} is down, full or stuck")
+        if receiver is not None and (link := facts.blocked.get(shard.shard, {}).get(receiver)):
+            return op.ended(OpState.FAILED, facts.now_ms, f"it lacks {link}")
         if obstacle := self._obstacle(shard, receiver):
             return replace(op, note=obstacle)
         if receiver is not None:
@@ -188,8 +202,19 @@ class Steps:
         """The shard's leader ends the op, together with the change (`membership.with_members`)."""
         if op.state is OpState.CANCELLING:
             return op
-        obstacle = self._obstacle(self.directory.shards[goal.shard], goal.receiver)
+        shard = self.directory.shards[goal.shard]
+        if goal.action == "rebuild" and (why := self._facts.hopeless(goal.shard, self.directory.nodes[goal.node])):
+            if (other := self._target(shard, goal.node, heir=None)) is not None:
+                return self._rebuild_elsewhere(op, Replicas(goal.shard, "add", other), why)
+        obstacle = self._obstacle(shard, goal.receiver)
         return op.running(self._facts.now_ms, left=1, waits_for=obstacle or f"shard {goal.shard} to change its members")
+
+    def _rebuild_elsewhere(self, op: Op, goal: Replicas, why: str) -> Op:
+        """Cancels a rebuild and queues `goal` in its place. The old voter is gone, so a cancel alone would leave the shard one short."""
+        directory, now_ms = with_cancel(self.directory, op.id, self._facts.now_ms, why), self._facts.now_ms
+        queued = Op(directory.next_change, goal, goal.describe(directory.short_name), op.origin, OpState.QUEUED, now_ms)
+        self.directory = replace(directory.with_op(queued), next_change=queued.id + 1)
+        return self.directory.ops[op.id]
 
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
@@ -242,6 +267,11 @@ class Steps:
         if source.membership == "voter":
             goal = Replicas(shard.shard, "move", source.node, self._target(shard, source.node, heir=successor))
             if goal.target is None:
+                blocked = self._facts.blocked.get(shard.shard, {})
+                if links := [
+                    blocked[node] for node in sorted(self._takers) if node in blocked and not shard.on_node(node)
+                ]:
+                    return links[0]
                 return f"an active node with room, on a host without a replica of shard {shard.shard}"
         if obstacle := self._obstacle(shard, goal.target):
             return obstacle
@@ -256,8 +286,9 @@ class Steps:
         if heir is not None and heir in self.directory.nodes and not shard.on_node(heir):
             if not unfit(self.directory, shard, receiver=heir, source=source):
                 return heir
-        replicas = {node: len(self._held[node]) for node in self._takers}
-        roomy = {node: count for node, count in replicas.items() if node not in self._facts.nearly_full}
+        blocked = self._facts.blocked.get(shard.shard, {})
+        replicas = {node: len(self._held[node]) for node in self._takers if node != source and node not in blocked}
+        preferred = {node: count for node, count in replicas.items() if node not in self._facts.last_resorts}
         beside = [r.node for r in shard.replicas if r.node != source]
-        target = choose_node(self._sites, roomy, beside=beside)
+        target = choose_node(self._sites, preferred, beside=beside)
         return target if target is not None else choose_node(self._sites, replicas, beside=beside)

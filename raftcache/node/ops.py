@@ -35,7 +35,7 @@ class Replicas:
 
     shard: ShardId
     action: str
-    """`add`, `remove`, `move` or `promote`."""
+    """`add`, `remove`, `move`, `promote`; or `rebuild`: a new replica replaces the stopped voter on the same node."""
     node: NodeId
     target: NodeId | None = None
     """Of a move."""
@@ -43,7 +43,7 @@ class Replicas:
     @property
     def receiver(self) -> NodeId | None:
         """The node that gets a voter."""
-        return self.node if self.action in ("add", "promote") else self.target
+        return self.node if self.action in ("add", "promote", "rebuild") else self.target
 
     def describe(self, name_of: NameOf) -> str:
         if self.target is not None:

@@ -1,6 +1,6 @@
 """What the planner sees of a cluster, and what it decides. Plain data: tests draw clusters of any size without Raft."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from raftcache.ids import NodeId, ShardId
@@ -35,6 +35,8 @@ class NodeView:
     """It may get replicas and leaderships: it is not drained, and takes writes."""
     leaving: bool = False
     """An operator has decided where its replicas go."""
+    suspect: bool = False
+    """A replica has failed on it lately, so it gets replicas only if no other node can."""
 
     @property
     def answers(self) -> bool:
@@ -43,7 +45,7 @@ class NodeView:
 
 @dataclass(slots=True, frozen=True)
 class Move:
-    """A replica moves."""
+    """A replica moves. If source and target are the same node, the replica is rebuilt there."""
 
     shard: ShardId
     source: NodeId
@@ -99,6 +101,10 @@ class ShardView:
     """That change, if it is the planner's."""
     pinned: bool = False
     """An operator has placed its replicas."""
+    stopped: tuple[NodeId, ...] = ()
+    """The nodes that answer, and whose voter has been stopped for `heal.after`."""
+    blocked: dict[NodeId, str] = field(default_factory=dict)
+    """The nodes that answer but on which its leader cannot fill a replica, each with what that would wait for."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -17,7 +17,7 @@ from raftcache.node.op_filing import BY_AN_OPERATOR, busy_shards, find_op, with_
 from raftcache.node.ops import OPERATOR, OpState, Origin, Replace, Replicas
 from raftcache.node.picture import Cancel, Health, Lead, Move, NodeView, Picture, ShardView
 from raftcache.node.planner import COPIES, SPARE_BYTES
-from raftcache.node.survey import Survey, Watched
+from raftcache.node.survey import STOPPED_MS, Survey, Watched
 
 BY_PLANNER: Final = "planner"
 
@@ -27,10 +27,37 @@ def draw_picture(directory: Directory, survey: Survey, *, now_ms: int, operated:
     return Picture(directory.settings, _nodes(directory, survey), _shards(directory, survey, now_ms), operated)
 
 
-def nearly_full(survey: Survey) -> set[NodeId]:
-    """The nodes to which the planner would not move the largest shard."""
+def last_resorts(survey: Survey) -> set[NodeId]:
+    """Returns the nodes that are too full for the planner to move the largest shard there, and those on which a replica failed lately."""
     needed = COPIES * max([each.led.state_bytes for each in survey.shards.values()], default=0) + SPARE_BYTES
-    return {node for node, each in survey.nodes.items() if each.report is not None and each.report.room_bytes < needed}
+    return {
+        node
+        for node, each in survey.nodes.items()
+        if each.suspect_ms or (each.report is not None and each.report.room_bytes < needed)
+    }
+
+
+def blocked_receivers(directory: Directory, survey: Survey) -> dict[ShardId, dict[NodeId, str]]:
+    """Returns, by shard, the nodes that answer the catalog's leader but on which the shard's leader cannot fill a replica.
+
+    Each node comes with what the replica would wait for, in words: a connection to the leader, or its own start.
+    """
+    name = directory.short_name
+    by_leader = {
+        leader: {node: f"a connection between node {name(node)} and the shard's leader {name(leader)}" for node in cut}
+        for leader, cut in survey.broken_links().items()
+    }
+    stopped = {replica for watched in survey.nodes.values() for replica in watched.stopped_for(STOPPED_MS)}
+    blocked: dict[ShardId, dict[NodeId, str]] = {}
+    for number, measured in survey.shards.items():
+        if measured.round == survey.round and measured.led.heard[0] in by_leader:
+            blocked[number] = by_leader[measured.led.heard[0]]
+    for shard in directory.shards.values() if stopped else ():
+        for placed in shard.replicas:
+            if placed.replica in stopped and placed.node == shard.receiver():
+                waits_for = f"the new replica on node {name(placed.node)} to run"
+                blocked[shard.shard] = blocked.get(shard.shard, {}) | {placed.node: waits_for}
+    return blocked
 
 
 def _nodes(directory: Directory, survey: Survey) -> dict[NodeId, NodeView]:
@@ -45,6 +72,7 @@ def _nodes(directory: Directory, survey: Survey) -> dict[NodeId, NodeView]:
             room_bytes=-1 if report is None else report.room_bytes,
             accepts=listed.state is NodeState.ACTIVE and (report is None or report.welcome),
             leaving=listed.state is NodeState.LEAVING,
+            suspect=watched.suspect_ms > 0,
         )
     for op in directory.open_ops():
         goal = op.goal
@@ -69,8 +97,10 @@ def _shards(directory: Directory, survey: Survey, now_ms: int) -> list[ShardView
             # Even healing waits: the operator wants to move the replica elsewhere.
             busy.add(goal.shard)
         if op.origin.by == BY_PLANNER and op.state in (OpState.QUEUED, OpState.RUNNING):
-            if goal.target is not None and goal.target in directory.nodes:
-                moving[goal.shard] = Move(goal.shard, goal.node, goal.target, op.origin.reason)
+            if goal.action != "add" and goal.receiver is not None and goal.receiver in directory.nodes:
+                moving[goal.shard] = Move(goal.shard, goal.node, goal.receiver, op.origin.reason)
+    blocked = blocked_receivers(directory, survey)
+    stopped = {replica for each in survey.nodes.values() for replica in each.stopped_for(settings.heal_after_ms)}
     views = []
     for number, shard in sorted(directory.shards.items()):
         voters = tuple([placed.node for placed in shard.replicas if placed.membership == "voter"])
@@ -85,6 +115,8 @@ def _shards(directory: Directory, survey: Survey, now_ms: int) -> list[ShardView
             busy=number in busy or len(voters) < len(shard.replicas),
             moving=move if move is not None and move.source in voters else None,
             pinned=number in pinned,
+            stopped=tuple([placed.node for placed in shard.voters() if placed.replica in stopped]) if stopped else (),
+            blocked=blocked.get(number, {}),
         )
         views.append(view)
     return views
@@ -98,6 +130,8 @@ def with_steps(directory: Directory, steps: list[Move | Lead | Cancel], *, seen:
         shard, goal = directory.shards[step.shard], Replicas(step.shard, "move", step.source, step.target)
         if shard != seen.shards[step.shard]:
             continue
+        if step.source == step.target:
+            goal = Replicas(step.shard, "rebuild", step.source)
         if isinstance(step, Lead):
             first = [placed for placed in shard.replicas if placed.node == step.target]
             others = [placed for placed in shard.replicas if placed.node != step.target]

@@ -1,7 +1,7 @@
 """The planner: a pure function from a picture of the cluster to a few next steps. By urgency:
 
-    cancel     its own moves to nodes that have failed
-    heal       replicas of dead nodes are rebuilt elsewhere, the catalog's first
+    cancel     its own moves to nodes that have failed, or that the shard's leader does not reach
+    heal       replicas of dead nodes and stopped replicas are rebuilt, the catalog's first
     relieve    leaderships leave a lagging node, replicas a disk that fills
     spread     replicas of a shard leave a host, zone or rack that they share
     level      replicas by number and size, then leaderships by number and load
@@ -93,7 +93,9 @@ class _Draft:
         """Bytes that have yet to be sent away."""
         self._answering = {node for node, view in picture.nodes.items() if view.answers}
         self._steady = {node for node, view in picture.nodes.items() if view.health is Health.STEADY}
-        self._takers = {node for node in self._steady if picture.nodes[node].accepts}
+        self._takers = {
+            node for node in self._steady if picture.nodes[node].accepts and not picture.nodes[node].suspect
+        }
         self._taken = {shard.shard for shard in picture.shards if shard.busy}
         """Shards that get no further step."""
         self._by_id = {shard.shard: shard for shard in picture.shards}
@@ -116,32 +118,48 @@ class _Draft:
 
     def cancel(self) -> Steps:
         for shard in self._shards:
-            if (move := shard.moving) is not None:
+            # A replica that is rebuilt on its own node has nothing to go back to; see `op_steps`.
+            if (move := shard.moving) is not None and move.source != move.target:
                 target = self._nodes[move.target]
                 if not target.answers or not target.accepts:
                     reason = f"node {target.name} {'takes no replicas' if target.answers else 'does not answer'}"
                     yield Cancel(move.shard, move.source, move.target, reason)
+                elif move.target in shard.blocked:
+                    yield Cancel(
+                        move.shard, move.source, move.target, f"it waited in vain for {shard.blocked[move.target]}"
+                    )
 
     def heal(self) -> Steps:
-        dead = {node for node, view in self._nodes.items() if view.health is Health.DEAD and not view.leaving}
-        hurt = [shard for shard in self._shards if not shard.busy and not dead.isdisjoint(shard.voters)]
+        dead = {node for node, view in self._nodes.items() if view.health is Health.DEAD}
+        hurt = [
+            shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
+        ]
         willing = {node for node in self._answering if self._nodes[node].accepts}
         obstacles: dict[NodeId, str] = {}
         for shard in sorted(hurt, key=_urgency):
-            lost = next((node for node in shard.voters if node in dead and node not in shard.heard), None)
+            failed = [node for node in shard.voters if node in dead or node in shard.stopped]
+            lost = next((node for node in failed if node not in shard.heard and not self._nodes[node].leaving), None)
             if lost is None or self.moves >= HEALS_MAX:
                 continue
             if not self._settings.heal:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
             elif 2 * len(shard.heard) <= len(shard.voters):
                 obstacles[lost] = "their shards have no leader or no majority: bring their other nodes back"
-            elif (target := self._target(shard, lost, willing, spare_bytes=0)) is None:
-                obstacles[lost] = "no other host can take them: add a node with `raftcache node join`"
+            elif (target := self._healing_target(shard, lost, willing)) is None:
+                links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
+                obstacles[lost] = (
+                    f"they wait for {links[0]}"
+                    if links
+                    else "no other host can take them: add a node with `raftcache node join`"
+                )
                 yield None
-            else:
+            elif lost in dead:
                 yield self._move(shard, lost, target, f"node {self._name(lost)} is dead")
+            else:
+                yield self._move(shard, lost, target, f"the replica on node {self._name(lost)} has stopped")
         for node, obstacle in sorted(obstacles.items()):
-            yield Hold(f"replicas of the dead node {self._name(node)} are not rebuilt, because {obstacle}")
+            which = "replicas of the dead" if node in dead else "the stopped replicas of"
+            yield Hold(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
 
     def relieve_loops(self) -> Steps:
         for shard in self._shards:
@@ -241,7 +259,11 @@ class _Draft:
         return crowding(self._sites[at], [self._sites[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
-        return node not in shard.voters and self._room[node] >= COPIES * shard.state_bytes + spare_bytes
+        return (
+            node not in shard.voters
+            and node not in shard.blocked
+            and self._room[node] >= COPIES * shard.state_bytes + spare_bytes
+        )
 
     def _target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
@@ -251,6 +273,14 @@ class _Draft:
         ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
         beside = [node for node in shard.voters if node != source]
         return choose_node(self._sites, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
+
+    def _healing_target(self, shard: ShardView, lost: NodeId, willing: set[NodeId]) -> NodeId | None:
+        """Returns the best place for the lost replica: another node, else its own if it has only stopped, else a suspect node."""
+        trusted = {node for node in willing if not self._nodes[node].suspect}
+        target = self._target(shard, lost, trusted, spare_bytes=0)
+        if target is None and lost in willing and lost not in shard.blocked:
+            return lost
+        return target if target is not None else self._target(shard, lost, willing - trusted, spare_bytes=0)
 
     def _lighter(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
         """The lightest node that is worth a move from `source`, and no worse a place."""

@@ -16,7 +16,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import PLANNER
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ShardId
 from raftcache.node.answers import unwrap
 from raftcache.node.directory import Directory
 from raftcache.node.kinds import KIND_LOAD
@@ -24,7 +24,7 @@ from raftcache.node.load_reports import LoadReport, LoadReporter, read_report
 from raftcache.node.ops import Op
 from raftcache.node.picture import Cancel, Hold, Lead, Move
 from raftcache.node.places import Places
-from raftcache.node.planned import BY_PLANNER, draw_picture, nearly_full, with_steps
+from raftcache.node.planned import BY_PLANNER, draw_picture, last_resorts, with_steps
 from raftcache.node.planner import Steps, plan
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import SharedDocument
@@ -42,6 +42,16 @@ PAUSES_PER_SLICE: Final = 16
 """A few milliseconds with 100 nodes (`benchmarks.planner`)."""
 
 
+@dataclass(slots=True, frozen=True)
+class Receivers:
+    """What the last round has found out about nodes as receivers of replicas, for the ops that choose their own."""
+
+    last_resorts: set[NodeId] = field(default_factory=set)
+    """The nodes that get a replica only if no other node can; see `planned.last_resorts`."""
+    blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
+    """By shard: the nodes on which its leader cannot fill a replica; see `planned.blocked_receivers`."""
+
+
 @dataclass(slots=True, eq=False)
 class Tenure:
     """What this node knows as the catalog's leader in one term."""
@@ -56,7 +66,7 @@ class Tenure:
     """The nodes, and the ops of others, at the last round."""
     quiet_ms: int = 0
     """Since those changed, or one of the ops was open."""
-    nearly_full: set[NodeId] = field(default_factory=set)
+    receivers: Receivers = field(default_factory=Receivers)
     holds: list[str] = field(default_factory=list)
 
 
@@ -90,9 +100,9 @@ class Planning:
         """For `raftcache status`: what the planner should do, and cannot."""
         return [] if self._tenure is None else self._tenure.holds
 
-    def nearly_full_nodes(self) -> set[NodeId]:
-        """As of the last round. Empty before the first, and while the planner is off."""
-        return set() if self._tenure is None else self._tenure.nearly_full
+    def receivers(self) -> Receivers:
+        """Returns what the last round has found out; nothing before the first round."""
+        return Receivers() if self._tenure is None else self._tenure.receivers
 
     def close(self) -> None:
         """A round that is under way changes nothing any more."""
@@ -106,7 +116,8 @@ class Planning:
         elif self._away_ms:
             self._away_ms = {}
         settings = directory.settings
-        wanted = settings.heal or settings.balance or settings.balance_leaders
+        # Open ops need the survey even if the planner is off.
+        wanted = settings.heal or settings.balance or settings.balance_leaders or bool(directory.open_ops())
         if catalog is None or not catalog.leads or directory.feature_level < PLANNER or not wanted:
             self._tenure = None
             return
@@ -162,7 +173,8 @@ class Planning:
         tenure.quiet_ms = tenure.quiet_ms + round_.passed_ms if quiet else 0
         operated = tenure.quiet_ms < directory.settings.balance_after_ms
         picture = draw_picture(directory, tenure.survey, now_ms=self._surroundings.clock.wall_ms(), operated=operated)
-        tenure.nearly_full = nearly_full(tenure.survey)
+        blocked = {shard.shard: shard.blocked for shard in picture.shards if shard.blocked}
+        tenure.receivers = Receivers(last_resorts(tenure.survey), blocked)
         tenure.busy = any(shard.moving is not None for shard in picture.shards)
         self._surroundings.scheduler.call_soon(partial(self._think, round_, directory, plan(picture)))
 

@@ -10,11 +10,11 @@ Rules of this file:
 - a node that keeps failing waits longer each time before it gets work again.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.node.cluster_settings import ClusterSettings
 from raftcache.node.load_reports import Led, LoadReport
 from raftcache.node.picture import Health
@@ -27,6 +27,10 @@ LAGGING_PERCENT: Final = 25
 """Of its time that an event loop loses beyond the median node's. Nodes that lag alike keep their leaderships."""
 CALM_PERCENT: Final = 10
 """A loop that loses more gets no more work."""
+STOPPED_MS: Final = 3_000
+"""A replica that is stopped for this long has failed. One that rebuilds a damaged state usually runs again sooner."""
+SUSPECT_WAITS: Final = 10
+"""For so many times `balance.after`, a node on which a replica has failed gets replicas only if no other node can."""
 
 
 @dataclass(slots=True)
@@ -42,6 +46,16 @@ class Watched:
     lagging_rounds: int = 0
     bad_rounds: int = 0
     failures: int = 0
+    suspect_ms: int = 0
+    """For how much longer the node is avoided because a replica failed on it."""
+    cut_rounds: dict[NodeId, int] = field(default_factory=dict)
+    """For each node that answers and that this one does not reach: in how many rounds in a row that was so."""
+
+    def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
+        """Returns the replicas that the node reported in the last round as stopped for at least this long."""
+        if self.report is None or self.silent_rounds:
+            return set()
+        return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
     def health(self, settings: ClusterSettings) -> Health:
         if self.silent_rounds >= ROUNDS_TO_FAIL:
@@ -68,6 +82,8 @@ class Watched:
             self.lagging_rounds = self.lagging_rounds + 1 if lost_percent >= LAGGING_PERCENT else 0
             self.report, self.silent_ms, self.silent_rounds = report, 0, 0
             well = lost_percent < CALM_PERCENT and not report.slow_disk
+        failed = bool(self.stopped_for(STOPPED_MS))
+        self.suspect_ms = SUSPECT_WAITS * settings.balance_after_ms if failed else max(0, self.suspect_ms - passed_ms)
         self.bad_rounds = 0 if well else self.bad_rounds + 1
         if well:
             self.well_ms += passed_ms
@@ -106,10 +122,23 @@ class Survey:
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
         usual_percent = median_low(lost or [0])
         for node, report in reports.items():
-            self.nodes[node].take(report, passed_ms, settings, usual_percent=usual_percent)
+            watched = self.nodes[node]
+            watched.take(report, passed_ms, settings, usual_percent=usual_percent)
+            unreachable = [] if report is None else [other for other in report.unreachable if reports.get(other)]
+            watched.cut_rounds = {other: watched.cut_rounds.get(other, 0) + 1 for other in unreachable}
             if report is not None:
                 for led in report.led:
                     self._measure(led, report.at_ms, settings.balance_after_ms)
+
+    def broken_links(self) -> dict[NodeId, set[NodeId]]:
+        """Returns, for each node that has any, the answering nodes to which or from which it has had no connection for some rounds."""
+        broken: dict[NodeId, set[NodeId]] = {}
+        for node, watched in self.nodes.items():
+            for other, rounds in watched.cut_rounds.items():
+                if rounds >= ROUNDS_TO_FAIL:
+                    broken.setdefault(node, set()).add(other)
+                    broken.setdefault(other, set()).add(node)
+        return broken
 
     def _measure(self, led: Led, at_ms: int, mean_ms: int) -> None:
         known = self.shards.get(led.shard)
