@@ -126,7 +126,7 @@ def decommission(names: tuple[str, ...], filing: Filing) -> None:
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
-    left. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the op is done.
+    left, or the data would not fit. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the op is done.
 
     \b
     raftcache node decommission n4 n5 --wait
@@ -189,11 +189,13 @@ def _nodes_of(admin: "AdminClient", names: tuple[str, ...], action: str, filing:
 @node.command()
 @click.argument("name", metavar="NODE")
 @click.argument("peer_address")
+@click.option("--force", is_flag=True, help="Replace NODE even though it works.")
 @filing_options
-def replace(name: str, peer_address: str, filing: Filing) -> None:
+def replace(name: str, peer_address: str, force: bool, filing: Filing) -> None:
     """Move all replicas of NODE to a fresh node, then remove NODE.
 
-    NODE need not be running. PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes.
+    PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
+    refuses (exit code 6) if the node at PEER_ADDRESS holds replicas or lacks room, and, without --force, if NODE works.
     The fresh node may have NODE's name. The cluster does the work, and goes on if this command is interrupted. A fresh node with
     NODE's name and NODE's peer address needs no command.
 
@@ -211,7 +213,12 @@ def replace(name: str, peer_address: str, filing: Filing) -> None:
     with reported(writes=not filing.dry_run), AdminClient(target) as admin:
         nodes = _nodes_of(admin, (name,), "replace", filing)
         request = admin_pb2.ReplaceNodeRequest(
-            nodes=nodes, peer_address=peer_address, dry_run=filing.dry_run, key=filing.key, reason=filing.reason
+            nodes=nodes,
+            force=force,
+            peer_address=peer_address,
+            dry_run=filing.dry_run,
+            key=filing.key,
+            reason=filing.reason,
         )
         filed = admin.when_started(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
     filing.tell("node-replace", {}, filed.description, list(filed.ops))

@@ -137,7 +137,11 @@ class AdminService:
     async def _replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
         origin = Origin(reason=request.reason, key=request.key)
         filed = await self._administration.node_replace(
-            [NodeId(node) for node in request.nodes], request.peer_address, origin, dry_run=request.dry_run
+            [NodeId(node) for node in request.nodes],
+            request.peer_address,
+            origin,
+            dry_run=request.dry_run,
+            force=request.force,
         )
         ops = [each.op.id for each in filed if each.op is not None]
         return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in filed), ops=ops)

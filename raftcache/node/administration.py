@@ -24,6 +24,7 @@ from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slo
 from raftcache.kv.slots import slot_of
 from raftcache.node.api import ClusterInfo, Filed, ShardInfo
 from raftcache.node.backup_administration import BackupAdministrator
+from raftcache.node.capacity import Space, check_capacity
 from raftcache.node.cluster_changes import Change, ReplicaChange
 from raftcache.node.cluster_settings import value_as_text
 from raftcache.node.diagnosis import Diagnostician
@@ -46,7 +47,7 @@ from raftcache.node.kinds import (
 from raftcache.node.membership import Tolerance, tolerance_of
 from raftcache.node.namespace_administration import NamespaceAdministrator
 from raftcache.node.new_cluster import INIT_TIMEOUT_NS, NewCluster
-from raftcache.node.op_administration import OpAdministrator, answer_for
+from raftcache.node.op_administration import OpAdministrator, answer_for, space_of
 from raftcache.node.op_filing import find_op, with_op, with_replicas
 from raftcache.node.op_steps import Facts, Steps
 from raftcache.node.ops import OPERATOR, Origin, Replicas
@@ -128,13 +129,32 @@ class Administrator:
         return nodes[0].entry.node
 
     async def node_replace(
-        self, nodes: list[NodeId], peer_address: str, origin: Origin = OPERATOR, *, dry_run: bool = False
+        self,
+        nodes: list[NodeId],
+        peer_address: str,
+        origin: Origin = OPERATOR,
+        *,
+        dry_run: bool = False,
+        force: bool = False,
     ) -> list[Filed]:
-        """Gives `nodes` successors: the node at `peer_address`, or those of that host. Raises: as `with_successors`."""
+        """Gives `nodes` successors: the node at `peer_address`, or those of that host.
+
+        Raises: as `with_successors` and `check_capacity`; `PreconditionFailed` if one of `nodes` works, unless `force` is set.
+        """
         before = await self._update(lambda directory: directory)
         fresh = await self._identify_host(peer_address)
         filing = partial(with_successors, old=nodes, new=fresh, origin=origin, now_ms=self._host.clock.wall_ms())
-        after = filing(before) if dry_run else await self._update(filing)
+        planned = filing(before)
+        if planned.next_change > before.next_change:
+            info = await self.cluster()
+            known = space_of(info)
+            free_bytes = {found.entry.node: found.free_bytes for found in fresh} | known.free_bytes
+            check_capacity(before=before, after=planned, space=Space(free_bytes, known.state_bytes))
+            if not force:
+                _check_lost(
+                    info, [goal.node for op, goal in replacements_by(planned, fresh) if op.id >= before.next_change]
+                )
+        after = planned if dry_run else await self._update(filing)
         filed = [
             answer_for(op, before, dry_run=dry_run)
             for op, _ in replacements_by(after, fresh)
@@ -288,6 +308,17 @@ class Administrator:
         raise OutcomeUnknown(
             f"shard {shard}: replica {to} was told to take over and has not within {TRANSFER_TIMEOUT_NS // MS} ms"
         )
+
+
+def _check_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
+    """Raises: `PreconditionFailed` if one of the nodes answers and holds replicas. The operator may have named the wrong one."""
+    for node in info.nodes:
+        if node.node in replaced and node.alive and node.replicas:
+            down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"
+            raise PreconditionFailed(
+                f"node {node.name} is a working member with {node.replicas} replicas (nodes that are down: {down}). "
+                "Check the name; to replace this node all the same, add --force"
+            )
 
 
 def _with_checked(goal: Replicas, checked: ReplicaChange, directory: Directory) -> Directory:

@@ -175,6 +175,8 @@ class ShardInfo:
     change: str = ""
     """The membership change in progress and what it waits for, in words; empty = none."""
     keys: int = -1
+    state_bytes: int = 0
+    """The size of its live state; 0 also if no replica answers."""
 
 
 @dataclass(slots=True)
@@ -201,6 +203,8 @@ class NodeInfo:
     state: str = "active"
     started_ms: int = 0
     """When its process started, by its own clock; 0: unknown."""
+    free_bytes: int = -1
+    """What it can store before it refuses writes; -1: unknown."""
 
 
 @dataclass(slots=True)
@@ -317,7 +321,13 @@ class Administration(Protocol):
     async def cluster(self) -> ClusterInfo: ...
     async def node_join(self, peer_address: str) -> NodeId: ...
     async def node_replace(
-        self, nodes: list[NodeId], peer_address: str, origin: Origin = OPERATOR, *, dry_run: bool = False
+        self,
+        nodes: list[NodeId],
+        peer_address: str,
+        origin: Origin = OPERATOR,
+        *,
+        dry_run: bool = False,
+        force: bool = False,
     ) -> list[Filed]: ...
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str: ...
     async def change_replicas(self, goal: Replicas, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed: ...

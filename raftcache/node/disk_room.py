@@ -20,6 +20,11 @@ def starved(surroundings: Surroundings) -> bool:
     return surroundings.disk_free() < surroundings.settings.disk_free_bytes_min // 8
 
 
+def usable_bytes(surroundings: Surroundings) -> int:
+    """Returns the free disk space beyond `storage.disk_free_bytes_min`; at least 0."""
+    return max(0, surroundings.disk_free() - surroundings.settings.disk_free_bytes_min)
+
+
 class DiskRoom:
     """See the module. One per node; everything runs on the loop."""
 
@@ -37,6 +42,10 @@ class DiskRoom:
     def refusal_of_deletes(self, replica: Replica) -> str:
         """Why this leader proposes no removals either; empty while it does."""
         return (self.refusing or replica.short) if self.refusing_deletes or replica.jammed else ""
+
+    def free_bytes(self) -> int:
+        """Returns what this node can store before it refuses writes; 0 while it does."""
+        return 0 if self.refusing else usable_bytes(self._surroundings)
 
     def check(self) -> None:
         """Looks at the disk, once a second."""

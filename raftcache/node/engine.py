@@ -154,7 +154,9 @@ class Engine:
             DIRECTORY, self.directory_copy, surroundings, self.places, self.router.submit
         )
         self.allotting = Allotting(surroundings, self.places, self.router.submit)
-        self.load_reporter = LoadReporter(surroundings, self.places, self.lifecycle, self.leaderships, self.log.delay)
+        self.load_reporter = LoadReporter(
+            surroundings, self.places, self.lifecycle, self.leaderships, self.log.delay, self.room
+        )
         self.planning = Planning(surroundings, self.places, self.load_reporter, self.shared_directory)
         self.purging = Purging(self.places, self.lifecycle, self.room, self.own_proposals)
         self.reconciler = Reconciler(

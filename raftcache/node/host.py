@@ -34,6 +34,7 @@ from raftcache.ids import ClusterId, NodeId
 from raftcache.node.answers import INIT_UNDER_WAY, OnRequest, Respond, as_document, wrap, wrap_error
 from raftcache.node.api import Reply, ReplySink, Request
 from raftcache.node.directory import Directory, DirectoryNode
+from raftcache.node.disk_room import usable_bytes
 from raftcache.node.engine import Engine
 from raftcache.node.first_state import create_first_replicas
 from raftcache.node.forwarding import refuse_requests
@@ -292,6 +293,7 @@ class Host:
             "feature_level": NEWEST,
             "labels": entry.labels,
             "cores": self.surroundings.cores,
+            "free_bytes": usable_bytes(self.surroundings),
             "realm": self.surroundings.realm,
         }
 

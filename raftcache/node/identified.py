@@ -23,6 +23,8 @@ class Identified:
     """Of its host."""
     siblings: tuple[str, ...] = ()
     """If the node has the peer address of a host with several nodes: the addresses of the others."""
+    free_bytes: int = 0
+    """Its free disk space beyond `storage.disk_free_bytes_min`."""
 
     def check_fits(self, directory: Directory) -> None:
         """Raises: `PreconditionFailed` if the node cannot be a member of this cluster."""
@@ -60,5 +62,6 @@ def decode_identified(address: str, answer: dict[str, Any]) -> Identified:
         answer.get("feature_level", BASE),
         answer.get("realm", ""),
         cores=answer.get("cores", 1),
+        free_bytes=answer["free_bytes"],
         siblings=tuple(answer.get("siblings", ())),
     )

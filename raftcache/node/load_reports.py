@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.node.disk_room import DiskRoom
 from raftcache.node.leaderships import Leaderships
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.log_delay import STUCK_NS, LogDelay
@@ -44,6 +45,8 @@ class LoadReport:
     """It takes writes, its disk is not stuck, and it is not about to stop."""
     slow_disk: bool
     led: list[Led]
+    free_bytes: int = 0
+    """What it can store before it refuses writes; 0 while it does."""
     unreachable: list[NodeId] = field(default_factory=list)
     """The members of the cluster to which the node has no connection."""
     stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
@@ -64,6 +67,7 @@ def read_report(document: dict[str, Any]) -> LoadReport:
         bool(document["welcome"]),
         bool(document["slow_disk"]),
         led,
+        free_bytes=int(document["free_bytes"]),
         unreachable=[NodeId(int(node)) for node in document["unreachable"]],
         stopped_ms={ReplicaId(int(replica)): int(stopped_ms) for replica, stopped_ms in document["stopped_ms"]},
     )
@@ -79,12 +83,14 @@ class LoadReporter:
         lifecycle: Lifecycle,
         leaderships: Leaderships,
         delay: LogDelay,
+        room: DiskRoom,
     ) -> None:
         self._surroundings = surroundings
         self._places = places
         self._lifecycle = lifecycle
         self._leaderships = leaderships
         self._delay = delay
+        self._room = room
         self._idle_ns = self._lost_ns = 0
         self._stopped_ms: dict[ReplicaId, int] = {}
 
@@ -115,6 +121,7 @@ class LoadReporter:
             "at_ms": surroundings.clock.monotonic_ns() // MS,
             "lost_ms": self._lost_ns // MS,
             "room_bytes": surroundings.disk_free() - 2 * surroundings.settings.disk_free_bytes_min,
+            "free_bytes": self._room.free_bytes(),
             "welcome": self._leaderships.welcome and self._delay.now_ns() < STUCK_NS,
             "slow_disk": self._delay.slow(),
             "led": [self._led(replica) for replica in places.replicas.values() if replica.leads],

@@ -5,11 +5,12 @@ from functools import partial
 
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.node.api import ClusterInfo, Filed
+from raftcache.node.capacity import Space, check_capacity
 from raftcache.node.directory import Directory
 from raftcache.node.host import Host
 from raftcache.node.kinds import KIND_IDENTIFY
 from raftcache.node.op_filing import find_op, with_cancel, with_op
-from raftcache.node.ops import OPERATOR, Decommission, Goal, Label, Op, Origin, Replace, Roll
+from raftcache.node.ops import OPERATOR, Decommission, Drain, Goal, Label, Op, Origin, Replace, Replicas, Roll
 from raftcache.node.questions import Questions, outcome_of
 from raftcache.node.rolls import roll_of, with_roll
 
@@ -44,7 +45,7 @@ class OpAdministrator:
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
     async def file(self, goal: Goal, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed:
-        """Raises: as `with_op`."""
+        """Raises: as `with_op` and `check_capacity`."""
         if isinstance(goal, Label):
             await self._check_settings(goal)
         filing = partial(with_op, goal=goal, origin=origin, now_ms=self._host.clock.wall_ms())
@@ -55,6 +56,8 @@ class OpAdministrator:
     ) -> Filed:
         """`filing` is `with_op`, and whatever must change together with it."""
         before = await self._update(lambda directory: directory)
+        if isinstance(goal, (Replicas, Drain, Decommission, Replace)) and (planned := filing(before)) is not before:
+            check_capacity(before=before, after=planned, space=space_of(await self._cluster()))
 
         def filed(directory: Directory) -> Op | None:
             return next((op for op in directory.ops.values() if op.id >= before.next_change and op.goal == goal), None)
@@ -93,6 +96,14 @@ class OpAdministrator:
 
     async def _update(self, transform: Callable[[Directory], Directory]) -> Directory:
         return await outcome_of(partial(self._host.running().shared_directory.update, transform))
+
+
+def space_of(info: ClusterInfo) -> Space:
+    """Returns the free space of the nodes that have answered, and the sizes of the shards."""
+    return Space(
+        {node.node: node.free_bytes for node in info.nodes if node.free_bytes >= 0},
+        {shard.shard: shard.state_bytes for shard in info.shards},
+    )
 
 
 def answer_for(op: Op, before: Directory, *, dry_run: bool) -> Filed:

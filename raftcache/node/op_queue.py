@@ -129,6 +129,7 @@ class OpQueue:
             full,
             stuck,
             last_resorts=receivers.last_resorts,
+            space=receivers.space,
             blocked=receivers.blocked,
             blocked_for_long=self._blocked_for_long(directory, receivers.blocked, now_ns),
         )

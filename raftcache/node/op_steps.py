@@ -17,6 +17,7 @@ from typing import Final
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
+from raftcache.node.capacity import DiskBudget, Space
 from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.directory import Directory, DirectoryNode, DirectoryShard, NodeState, spans, without_node
 from raftcache.node.membership import with_change_cancelled
@@ -43,6 +44,8 @@ class Facts:
     """Nodes that answer while their disks do not."""
     last_resorts: set[NodeId] = field(default_factory=set)
     """Nodes that one more replica may fill, or on which one has failed lately. They get it only if no other node can."""
+    space: Space = field(default_factory=Space)
+    """An op that chooses a receiver takes none on which the replica would not fit."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """By shard: the nodes on which its leader cannot fill a replica, each with what that would wait for."""
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
@@ -120,6 +123,7 @@ class Steps:
         self._healing_slot_free = self._moves_left > 0
         self._sites = {node.node: node.site for node in directory.nodes.values()}
         self._takers = [node for node in facts.live - facts.full - facts.stuck if directory.is_active(node)]
+        self._budget = DiskBudget(directory, facts.space)
         self._held: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
         """Found in one pass for all ops: a host that is replaced has an op per node."""
         for shard in directory.shards.values():
@@ -157,6 +161,10 @@ class Steps:
         if source not in self._facts.live:
             self._healing_slot_free = False
 
+    def _add_replica(self, shard: ShardId, node: NodeId) -> None:
+        self._held[node].append(shard)
+        self._budget.reserve(shard, node)
+
     def _obstacle(self, shard: DirectoryShard, receiver: NodeId | None) -> str:
         """The nodes that a change of the shard would wait for, in words."""
         if not has_majority(shard, self._facts.live):
@@ -192,7 +200,7 @@ class Steps:
             if not self._has_turn(goal.node):
                 return replace(op, note=ITS_TURN)
             self._count_move(goal.node)
-            self._held[receiver].append(shard.shard)
+            self._add_replica(shard.shard, receiver)
         elif not has_majority(shard, facts.live, without=goal.node):
             return op.ended(OpState.FAILED, facts.now_ms, f"shard {shard.shard} would be left without a quorum")
         self.directory = begun
@@ -278,7 +286,7 @@ class Steps:
         self.directory = with_replicas(self.directory, goal, op.id)
         self._count_move(source.node)
         if goal.target is not None:
-            self._held[goal.target].append(shard.shard)
+            self._add_replica(shard.shard, goal.target)
         return ""
 
     def _target(self, shard: DirectoryShard, source: NodeId, *, heir: NodeId | None) -> NodeId | None:
@@ -287,7 +295,8 @@ class Steps:
             if not unfit(self.directory, shard, receiver=heir, source=source):
                 return heir
         blocked = self._facts.blocked.get(shard.shard, {})
-        replicas = {node: len(self._held[node]) for node in self._takers if node != source and node not in blocked}
+        able = [node for node in self._takers if node != source and node not in blocked]
+        replicas = {node: len(self._held[node]) for node in able if self._budget.fits(shard.shard, node)}
         preferred = {node: count for node, count in replicas.items() if node not in self._facts.last_resorts}
         beside = [r.node for r in shard.replicas if r.node != source]
         target = choose_node(self._sites, preferred, beside=beside)

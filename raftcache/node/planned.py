@@ -12,11 +12,12 @@ from typing import Final
 
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
+from raftcache.node.capacity import COPIES, Space
 from raftcache.node.directory import Directory, NodeState
 from raftcache.node.op_filing import BY_AN_OPERATOR, busy_shards, find_op, with_cancel, with_op
 from raftcache.node.ops import OPERATOR, OpState, Origin, Replace, Replicas
 from raftcache.node.picture import Cancel, Health, Lead, Move, NodeView, Picture, ShardView
-from raftcache.node.planner import COPIES, SPARE_BYTES
+from raftcache.node.planner import SPARE_BYTES
 from raftcache.node.survey import STOPPED_MS, Survey, Watched
 
 BY_PLANNER: Final = "planner"
@@ -35,6 +36,14 @@ def last_resorts(survey: Survey) -> set[NodeId]:
         for node, each in survey.nodes.items()
         if each.suspect_ms or (each.report is not None and each.report.room_bytes < needed)
     }
+
+
+def reported_space(survey: Survey) -> Space:
+    """Returns the free space of nodes and the sizes of shards, as they were reported last."""
+    return Space(
+        {node: each.report.free_bytes for node, each in survey.nodes.items() if each.report is not None},
+        {shard: each.led.state_bytes for shard, each in survey.shards.items()},
+    )
 
 
 def blocked_receivers(directory: Directory, survey: Survey) -> dict[ShardId, dict[NodeId, str]]:

@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.node.capacity import COPIES
 from raftcache.node.picture import Cancel, Decision, Health, Hold, Lead, Move, Picture, ShardView
 from raftcache.node.placement import Crowding, choose_node, crowding, unlabelled
 from raftcache.node.scales import Scales
@@ -32,8 +33,6 @@ MOVES_MAX: Final = 4
 """The same for all other moves: they can wait, and leave room for healing."""
 LEADS_MAX: Final = 8
 """In one plan. Each hand-over delays its shard's writes by two round trips."""
-COPIES: Final = 3
-"""A replica takes the room of its live state and two checkpoints."""
 SPARE_BYTES: Final = 256 * MIB
 """Room that a move leaves on its target unless it heals, so that the replica does not have to leave again soon."""
 SMALL_BYTES: Final = 64 * MIB

@@ -18,13 +18,14 @@ from raftcache.errors import RaftCacheError
 from raftcache.feature_level import PLANNER
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ShardId
 from raftcache.node.answers import unwrap
+from raftcache.node.capacity import Space
 from raftcache.node.directory import Directory
 from raftcache.node.kinds import KIND_LOAD
 from raftcache.node.load_reports import LoadReport, LoadReporter, read_report
 from raftcache.node.ops import Op
 from raftcache.node.picture import Cancel, Hold, Lead, Move
 from raftcache.node.places import Places
-from raftcache.node.planned import BY_PLANNER, draw_picture, last_resorts, with_steps
+from raftcache.node.planned import BY_PLANNER, draw_picture, last_resorts, reported_space, with_steps
 from raftcache.node.planner import Steps, plan
 from raftcache.node.settings import MS
 from raftcache.node.shared_document import SharedDocument
@@ -50,6 +51,7 @@ class Receivers:
     """The nodes that get a replica only if no other node can; see `planned.last_resorts`."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """By shard: the nodes on which its leader cannot fill a replica; see `planned.blocked_receivers`."""
+    space: Space = field(default_factory=Space)
 
 
 @dataclass(slots=True, eq=False)
@@ -174,7 +176,7 @@ class Planning:
         operated = tenure.quiet_ms < directory.settings.balance_after_ms
         picture = draw_picture(directory, tenure.survey, now_ms=self._surroundings.clock.wall_ms(), operated=operated)
         blocked = {shard.shard: shard.blocked for shard in picture.shards if shard.blocked}
-        tenure.receivers = Receivers(last_resorts(tenure.survey), blocked)
+        tenure.receivers = Receivers(last_resorts(tenure.survey), blocked, reported_space(tenure.survey))
         tenure.busy = any(shard.moving is not None for shard in picture.shards)
         self._surroundings.scheduler.call_soon(partial(self._think, round_, directory, plan(picture)))
 

@@ -48,6 +48,7 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
         "feature_level": NEWEST,
         "epoch": engine.directory.epoch,
         "refusing": engine.room.refusing,
+        "free_bytes": engine.room.free_bytes(),
         **({"repairing": engine.log_repair.problem} if engine.log_repair.problem else {}),
         **({"stalled_ops": stalled} if (stalled := engine.op_queue.stalled()) else {}),
         "refused": {str(node): why for node, why in engine.network.refusals().items()},
@@ -73,6 +74,7 @@ def _report(engine: Engine, replica: Replica) -> dict[str, Any]:
         "configured": raft.configuration_index,
         "promotable": raft.promotable(),
         "keys": replica.machine.record_count if replica.machine is not None else -1,
+        "state_bytes": replica.state_bytes,
         "voters": configuration.voters,
         "learners": configuration.learners,
         "voters_outgoing": configuration.voters_outgoing,
@@ -126,6 +128,7 @@ def fill_in_steps(info: ClusterInfo, directory: Directory, answers: dict[NodeId,
                 labels=node.labels,
                 state=node.state.value,
                 started_ms=answer.get("started_ms", 0) if answer is not None else 0,
+                free_bytes=answer.get("free_bytes", -1) if answer is not None else -1,
                 alive=answer is not None,
                 version=answer["version"] if answer is not None else "",
                 build=answer.get("build", "") if answer is not None else "",
@@ -181,6 +184,7 @@ def _shard_info(shard: DirectoryShard, reports: dict[ReplicaId, dict[str, Any]])
         failure_tolerance=min(
             min(failure_tolerance(half, up), len(half & able) - 1) for half in (voters, outgoing or voters)
         ),
+        state_bytes=best.get("state_bytes", 0) if best is not None else 0,
         keys=best["keys"] if best is not None else -1,
     )
     if shard.change is not None:

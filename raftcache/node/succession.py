@@ -19,7 +19,7 @@ from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.feature_level import OPS
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.node.answers import unwrap
-from raftcache.node.directory import Directory, DirectoryNode, NodeState, with_node
+from raftcache.node.directory import Directory, DirectoryNode, NodeState, spans, with_node
 from raftcache.node.identified import Identified, decode_identified
 from raftcache.node.kinds import KIND_IDENTIFY, KIND_JOIN
 from raftcache.node.op_filing import check_level, find_op, unfit, with_cancel, with_op
@@ -54,6 +54,8 @@ def with_successors(
     namesakes = [found for found in new if found.entry.name in leaving]
     pairs = [(leaving.pop(found.entry.name), found) for found in namesakes]
     pairs += zip(leaving.values(), cycle([found for found in new if found not in namesakes] + namesakes))
+    for _, found in pairs:
+        _check_fresh(directory, found)
     for number, (node, found) in enumerate(pairs, 1):
         key = f"{origin.key}/{number}" if origin.key and number > 1 else origin.key
         directory = with_successor(directory, old=node, new=found, origin=replace(origin, key=key), now_ms=now_ms)
@@ -62,6 +64,20 @@ def with_successors(
             found.check_fits(directory)
             directory = with_node(directory, found.entry)
     return directory
+
+
+def _check_fresh(directory: Directory, found: Identified) -> None:
+    """Raises: `PreconditionFailed` if the node is a member with replicas of its own: its address was probably given by mistake.
+
+    A node that takes part in an open replacement is no such member. It is being filled, or has returned to take its place back.
+    """
+    node = found.entry.node
+    held = [shard.shard for shard in directory.shards_on((node,))]
+    if held and not any(node in (goal.node, goal.successor) for _, goal in _replacements(directory)):
+        raise PreconditionFailed(
+            f"the node at {found.address} is {directory.short_name(node)}, a working member with replicas of shards {spans(held)}: "
+            "name an empty node. `raftcache node decommission` moves a node's replicas to the other members"
+        )
 
 
 def replacements_by(directory: Directory, new: list[Identified]) -> list[tuple[Op, Replace]]:

@@ -83,7 +83,7 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     run("node", "label", "n5", "--host", "")
     run("node", "label", "n4", "--host", "h")
     run("cluster", "set", "ops.moves-max", "0")
-    command = ("node", "replace", "h", fresh[0].address, "--op-id", "t")
+    command = ("node", "replace", "h", fresh[0].address, "--force", "--op-id", "t")
     assert 2 == run(*command).stdout.count("replicas to move")
     nodes.until(lambda: 4 not in nodes[ASKED].engine.directory.nodes, "the empty node to leave")
     assert "(running already)" in run(*command).stdout
@@ -96,7 +96,7 @@ def test_a_terminal_gets_a_bar(run: Run, nodes: Nodes, monkeypatch: pytest.Monke
     """On one line."""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda stream: stream is sys.stderr)
     run("cluster", "set", "ops.moves-max", "1")
-    told = run("node", "replace", "n3", nodes[4].address, "--wait").stderr
+    told = run("node", "replace", "n3", nodes[4].address, "--force", "--wait").stderr
     assert (True, False) == ("\rop 2 [##########----------] 1/2 " in told, "\n" in told)
 
 

@@ -249,9 +249,9 @@ class MemoryAdministration:
         return OTHER_NODE
 
     async def node_replace(
-        self, nodes: list[NodeId], peer_address: str, origin: Origin, *, dry_run: bool = False
+        self, nodes: list[NodeId], peer_address: str, origin: Origin, *, dry_run: bool = False, force: bool = False
     ) -> list[Filed]:
-        self._ask("node_replace", nodes, peer_address, origin, dry_run)
+        self._ask("node_replace", nodes, peer_address, origin, dry_run, force)
         return [Filed("replaced")]
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:

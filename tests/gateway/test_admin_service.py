@@ -46,8 +46,8 @@ async def test_the_cluster_is_described() -> None:
         ("JoinNode", admin_pb2.JoinNodeRequest(peer_address="c:1"), ("node_join", "c:1")),
         (
             "ReplaceNode",
-            admin_pb2.ReplaceNodeRequest(nodes=[22], peer_address="a:1", key="k", reason="r"),
-            ("node_replace", [NodeId(22)], "a:1", Origin(key="k", reason="r"), False),
+            admin_pb2.ReplaceNodeRequest(nodes=[22], peer_address="a:1", key="k", reason="r", force=True),
+            ("node_replace", [NodeId(22)], "a:1", Origin(key="k", reason="r"), False, True),
         ),
         ("RemoveNode", admin_pb2.RemoveNodeRequest(node=22, dry_run=True), ("node_remove", NodeId(22), True)),
         (

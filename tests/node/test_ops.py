@@ -108,7 +108,7 @@ CHANGES = {
     "undrain": (lambda asked, _: asked.ops.file(Undrain((SPARE,)), MINE), {1, 2, 3}),
     "label": (lambda asked, _: asked.ops.file(Label((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
     "decommission": (lambda asked, _: asked.ops.file(Decommission((FIRST,)), MINE), {2, 3, 4}),
-    "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE), {2, 3, 4}),
+    "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE, force=True), {2, 3, 4}),
     "restore": (lambda asked, _: restore(asked), {1, 2, 3}),
 }
 """The call, and the nodes that vote in the shard afterwards."""
@@ -252,12 +252,20 @@ def test_a_dead_node_is_drained_and_decommissioned() -> None:
     assert {1, 2, 4} == voters(nodes.lead())
 
 
+def file_and_fill(nodes: Nodes, goal: Goal) -> None:
+    """Files the op, and fills the spare node's disk before the op may begin."""
+    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "0"))
+    file(nodes, goal)
+    nodes[SPARE].disk_free = 0
+    nodes.tick(22)
+    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "4"))
+
+
 def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
     """Moves to it would never end, and keep all others in the queue."""
     nodes = cluster()
-    room, nodes[SPARE].disk_free = nodes[SPARE].disk_free, 0
-    nodes.tick(22)
-    file(nodes, Decommission((NodeId(3),)))
+    room = nodes[SPARE].disk_free
+    file_and_fill(nodes, Decommission((NodeId(3),)))
     nodes.tick(6)
     assert [] == nodes[ASKED].engine.directory.shards_on((SPARE,))
     nodes[SPARE].disk_free = room
@@ -376,9 +384,7 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
 def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     """Its shard could get no other change."""
     nodes = cluster()
-    nodes[SPARE].disk_free = 0
-    nodes.tick(22)
-    file(nodes, MOVE)
+    file_and_fill(nodes, MOVE)
     nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
     assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
     assert "node n4 is down, full or stuck" == ended(nodes).note

@@ -11,7 +11,7 @@ from raftcache.node.kinds import KIND_LOAD
 from raftcache.node.ops import Decommission, Op, Replace
 from raftcache.node.picture import Move
 from raftcache.node.planned import BY_PLANNER, with_steps
-from raftcache.node.settings import MS
+from raftcache.node.settings import MIB, MS
 from tests.node.nodes import CATALOG, SHARD, Nodes, administer, change, join, replica_ids, settled, voters
 
 
@@ -167,10 +167,12 @@ def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     """The replacement would wait for ever."""
     nodes = cluster("heal.after 1s", "balance off", spares=2)
+    configure(nodes, "ops.moves-max 0")
+    administer(nodes, nodes[1].administration.ops.file(Replace(nodes[3].node, nodes[4].node)))
     nodes[4].disk_free = 0
     nodes.tick(22)
     nodes[3].crash()
-    administer(nodes, nodes[1].administration.ops.file(Replace(nodes[3].node, nodes[4].node)))
+    configure(nodes, "ops.moves-max 4")
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)), "healing")
 
 
@@ -255,7 +257,7 @@ def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ..
     """The planner empties such a node, so it is the one with the fewest replicas."""
     nodes = cluster("balance off", "heal.after 1s", spares=2)
     for node in nearly_full:
-        nodes[node].disk_free = nodes.settings.disk_free_bytes_min + 1
+        nodes[node].disk_free = nodes.settings.disk_free_bytes_min + MIB
     nodes.tick(10)
     administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
     nodes.until(lambda: 3 not in nodes[1].engine.directory.nodes, "the decommission")

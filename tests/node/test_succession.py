@@ -13,7 +13,7 @@ from raftcache.node.kinds import KIND_JOIN
 from raftcache.node.ops import OPERATOR
 from raftcache.node.succession import with_successor
 from raftcache.server.readiness import checks
-from tests.node.nodes import CATALOG, SHARD, Node, Nodes, administer, join, voters
+from tests.node.nodes import CATALOG, SHARD, Node, Nodes, administer, change, join, settled, voters
 from tests.simulation.zoo import broken
 
 KEY = b"k"
@@ -173,8 +173,27 @@ def test_running_leader_is_replaced(nodes: Nodes) -> None:
     """It leads the catalog, so it carries out the beginning of its own replacement."""
     new = nodes.add()
     join(nodes, new, nodes[1])
-    administer(nodes, nodes[1].administration.node_replace([nodes[1].node], new.address))
+    administer(nodes, nodes[1].administration.node_replace([nodes[1].node], new.address, force=True))
     until_members(nodes, nodes[2], nodes[3], new)
+
+
+def test_working_member_is_replaced_only_by_force(nodes: Nodes) -> None:
+    """The operator has named the wrong node, and the refusal names the one that is down."""
+    nodes[3].crash()
+    with pytest.raises(PreconditionFailed, match=r"n2 is a working member.*down: n3.*--force"):
+        administer(nodes, nodes[1].administration.node_replace([nodes[2].node], nodes.add().address))
+    assert 1 == nodes[1].engine.directory.epoch
+
+
+def test_working_member_is_no_successor(nodes: Nodes) -> None:
+    """It shares no shard with the lost node, so only the fact that it holds replicas shows the mistaken address."""
+    lost = nodes.add()
+    join(nodes, lost, nodes[1])
+    change(nodes, nodes[1], "move", nodes[3], lost)
+    nodes.until(lambda: settled(nodes, nodes[1]), "the move")
+    lost.crash()
+    with pytest.raises(PreconditionFailed, match="is n3, a working member with replicas of shards 0"):
+        administer(nodes, nodes[1].administration.node_replace([lost.node], nodes[3].address))
 
 
 def test_node_with_the_same_shards_is_no_successor(nodes: Nodes) -> None:
@@ -199,7 +218,7 @@ def test_replacements_that_would_wait_for_ever_are_refused(nodes: Nodes) -> None
     """A second successor waits behind the moves to the first, and one successor cannot take two replicas of a shard."""
     first, second, asked = nodes.add(), nodes.add(), nodes[1].administration
     nodes.hold_snapshots = True
-    administer(nodes, asked.node_replace([nodes[3].node], first.address))
+    administer(nodes, asked.node_replace([nodes[3].node], first.address, force=True))
     for _ in ("before the moves", "during the moves"):
         with pytest.raises(PreconditionFailed, match="name an empty node"):
             administer(nodes, asked.node_replace([nodes[2].node], first.address))

@@ -850,6 +850,7 @@ class ReplaceNodeRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     peer_address: _builtins.str
     """Where the fresh node or host listens for other nodes."""
     dry_run: _builtins.bool
@@ -858,9 +859,11 @@ class ReplaceNodeRequest(_message.Message):
     """The caller's own id for the op. While the history has it, the call files nothing again."""
     reason: _builtins.str
     """Why, for the history."""
+    force: _builtins.bool
+    """Replace the nodes even if they answer and hold replicas."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The nodes that leave: one, or those of a host. They need not be running."""
+        """The nodes that leave: one, or those of a host."""
 
     def __init__(
         self,
@@ -870,10 +873,11 @@ class ReplaceNodeRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         key: _builtins.str = ...,
         reason: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "nodes", b"nodes", "peer_address", b"peer_address", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "force", b"force", "key", b"key", "nodes", b"nodes", "peer_address", b"peer_address", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
