@@ -24,7 +24,7 @@ Rules of this file:
 Threads: `preallocate` may run in a thread at any time, and one of `sync`, `mark_synced` and `collect`. Meanwhile nothing
 else may be called but what reads.
 
-Caveats: (1) damage to exactly the last synced batch, before anything vouches for it, is taken for a torn tail; call
+Caveats: (1) a sector of the last sync that turns into zeros, before anything vouches for it, is taken for a torn tail; call
 `mark_synced` when idle. (2) A sector is assumed to be written whole, and rewriting it with the same leading bytes to
 leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors. (3) Before `enable_repair`,
 `open` refuses a damaged log.

@@ -1,14 +1,15 @@
 """The bytes of the write-ahead log: segment headers, batches, records. Pure: no file is touched here.
 
     segment file  = header (64 bytes) batch batch ... zeros
-    batch         = crc32c | magic | length | previous crc | sequence | synced_upto | payload   (padded to 8 bytes)
-    payload       = record record ... (a zero byte ends it)
+    batch         = crc32c | magic | length | previous crc | sequence | synced_upto | blank sectors | header crc | payload
+    payload       = record record ... padding (1 to 8 bytes of 0xa5)
 
 Rules of this file:
 - little endian throughout; integers are unsigned; a batch is written by one pwrite and is valid as a whole or not at all;
 - the crc of a batch covers all of it but itself, and also the node, the segment's number and the batch's offset, so that
   a block that was written to (or copied from) another place fails;
 - `previous crc` and `sequence` chain the batches: one that is missing, stale or out of order cannot go unnoticed;
+- a batch that was torn by a crash can be told from one that was written completely and damaged later (`is_damaged_batch`);
 - the first batch of a segment holds an `Opening` and nothing else. It repeats where its predecessor ended (the seal),
   and states every replica's log as it was then, so that recovery may begin at any segment;
 - from the feature level `REPAIR` on, entries name the term of their predecessor, and `Ends` records repeat where all logs end.
@@ -115,14 +116,23 @@ def is_segment_header_valid(data: bytes, *, path: str, cluster: ClusterId, node:
 
 BATCH_MAGIC = 0x31424C57
 BATCH_MAGIC_BYTES: Final = BATCH_MAGIC.to_bytes(4, "little")
-_BATCH_HEADER: Final = struct.Struct("<IIIIQQ")
+_BATCH_HEADER: Final = struct.Struct("<IIIIQQII")
 BATCH_HEADER_BYTES: Final = _BATCH_HEADER.size
-assert BATCH_HEADER_BYTES == 32
+assert BATCH_HEADER_BYTES == 40
+_HEADER_FIELDS: Final = 8
+"""Where the fields begin that the header crc covers: behind the crc and the magic."""
+_HEADER_CRC_OFFSET: Final = BATCH_HEADER_BYTES - _CRC.size
 BATCH_ALIGNMENT = 8
 """Batches begin at multiples of it, which makes the search for batches behind a damaged one cheap and unambiguous."""
 
+SECTOR_BYTES: Final = 512
+"""The smallest unit that a disk writes completely or not at all."""
+
+_BLANK_SECTOR: Final = bytes(SECTOR_BYTES)
 _HEADER_SPACE: Final = bytes(BATCH_HEADER_BYTES)
-_PADDING: Final = tuple(bytes(count) for count in range(BATCH_ALIGNMENT))
+_END: Final = 0xA5
+"""The byte that pads a batch. It is no kind of record, and differs by four bits from an unwritten byte (0x00 or 0xff)."""
+_PADDING: Final = tuple(bytes([_END]) * count for count in range(BATCH_ALIGNMENT + 1))
 _SEED: Final = struct.Struct("<QQ")
 _OFFSET: Final = struct.Struct("<Q")
 
@@ -155,7 +165,7 @@ def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHe
     """The batch at `offset` of a segment's content from `base` on, or None where there is no valid one."""
     if offset + BATCH_HEADER_BYTES > len(content):
         return None
-    crc, magic, length, previous_crc, sequence, synced_upto = _BATCH_HEADER.unpack_from(content, offset)
+    crc, magic, length, previous_crc, sequence, synced_upto, _, _ = _BATCH_HEADER.unpack_from(content, offset)
     end = offset + BATCH_HEADER_BYTES + length
     if magic != BATCH_MAGIC or end > len(content) or length % BATCH_ALIGNMENT:
         return None
@@ -165,9 +175,48 @@ def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHe
     return BatchHeader(offset, end, crc, previous_crc, sequence, Position(synced_upto))
 
 
+def is_damaged_batch(content: bytes, offset: int) -> bool:
+    """Whether the invalid bytes at `offset` of a segment's content are a batch that reached the disk completely.
+
+    Such a batch may have been synced and acknowledged, and was damaged afterwards. False means that the bytes may be the
+    result of a crash. Segments are filled with zeros, so a crash leaves zeros in each sector that was not written. A write
+    that was interrupted also lacks its end. So a batch is complete if it has its header, its last byte, and no more sectors of
+    zeros than its header counts.
+
+    Damage that turns a whole sector into zeros, or destroys the header or the end of the batch, looks exactly like a crash.
+    """
+    payload = offset + BATCH_HEADER_BYTES
+    if payload >= len(content):
+        return False
+    _, magic, length, _, _, _, blank_sectors, header_crc = _BATCH_HEADER.unpack_from(content, offset)
+    if _header_crc(content[offset:payload]) != header_crc:
+        # The header is damaged if the magic before its fields and the kind of record behind them were both written.
+        return bool(magic == BATCH_MAGIC) and _ENTRIES <= content[payload] <= _ENDS
+    end = payload + length
+    if end > len(content) or (content[end - 1] ^ _END).bit_count() > 1:
+        return False
+    # The first 8 bytes may be all that the batch has in its first sector.
+    return any(content[offset : offset + _HEADER_FIELDS]) and _blank_sectors(content[offset:end], offset) <= int(
+        blank_sectors
+    )
+
+
+def _header_crc(batch: bytes | bytearray) -> int:
+    """The checksum of the header's fields from the length to the number of blank sectors."""
+    return crc32c(batch[_HEADER_FIELDS:_HEADER_CRC_OFFSET])
+
+
+def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
+    """The number of whole sectors of zeros in the payload of a batch that begins at `offset` of its file."""
+    first = BATCH_HEADER_BYTES + -(offset + BATCH_HEADER_BYTES) % SECTOR_BYTES
+    if all(batch[first::SECTOR_BYTES]):
+        return 0
+    return len([at for at in range(first, len(batch), SECTOR_BYTES) if batch.startswith(_BLANK_SECTOR, at)])
+
+
 # --- Records --------------------------------------------------------------------------------------------------------
 
-_END, _ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE = range(9)
+_ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE = range(1, 9)
 _LINKED, _LINKED_MOVED, _REMNANT, _ENDS = range(9, 13)
 
 _ENTRIES_HEADER: Final = struct.Struct("<BQQII")  # kind, replica, first index, count, bytes of data
@@ -373,7 +422,7 @@ class BatchBuilder:
         self.size += len(piece)
 
     def padded_size(self) -> int:
-        return -(-self.size // BATCH_ALIGNMENT) * BATCH_ALIGNMENT
+        return (self.size // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
 
     def frame(
         self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: Position
@@ -383,9 +432,11 @@ class BatchBuilder:
         self._pieces.append(_PADDING[length - self.size])
         framed = bytearray().join(self._pieces)
         assert len(framed) == length, f"batch of {len(framed)} bytes, {length} were announced"
+        payload_bytes, blank_sectors = length - BATCH_HEADER_BYTES, _blank_sectors(framed, offset)
         _BATCH_HEADER.pack_into(
-            framed, 0, 0, BATCH_MAGIC, length - BATCH_HEADER_BYTES, previous_crc, sequence, synced_upto
+            framed, 0, 0, BATCH_MAGIC, payload_bytes, previous_crc, sequence, synced_upto, blank_sectors, 0
         )
+        _CRC.pack_into(framed, _HEADER_CRC_OFFSET, _header_crc(framed))
         crc = crc32c(memoryview(framed)[4:], crc32c(_OFFSET.pack(offset), seed))
         _CRC.pack_into(framed, 0, crc)
         return framed, crc

@@ -1,11 +1,12 @@
 """From segment files to logs: what of the write-ahead log is true after a crash, and what must not be touched.
 
 The log is one sequence of batches over all segments. Recovery reads it forward to the first place where no valid next
-batch stands (the *break*) and then decides, by one number, what the break is. The number is the **watermark**: the
-highest position of which any valid batch (before or behind the break) or the hard-state files say "synced up to here".
+batch stands (the *break*) and then decides what the break is. The **watermark** is the highest position of which any
+valid batch (before or behind the break) or the hard-state files say "synced up to here".
 
-    break at or past the watermark      a torn tail: nobody was ever promised those bytes; the log ends at the break
     break before the watermark          damage to what was synced: `Corruption`, and `wal_salvage` takes over
+    at a completely written batch       damage to what may have been synced (`is_damaged_batch`): the same
+    any other break                     a torn tail: nobody was ever promised those bytes; the log ends at the break
 
 "A bad batch with a valid one behind it is damage" would be wrong: pages of un-synced batches reach the disk in any
 order. And a valid batch that was never synced may stay: it may become durable late, like a delayed write.
@@ -21,9 +22,9 @@ Before anything is read: `fdatasync` (so that what is read is on the disk: a cra
 pages; `Wal.open` has done the same for the names, by fsync of the directory), then `drop_cache` (so that pages which a
 failed fsync left clean are not believed).
 
-Caveat, stated and not curable (the very last batch has no successor to vouch for it): if exactly the *last* synced
-batch is damaged and no hard state was written since, it looks like a torn tail. `Wal.mark_synced` closes
-the gap when the node is idle.
+Caveat: the batches of the last sync have no successor to vouch for them. If the disk turns a sector of them back into
+zeros and no hard state was written since, they look exactly like a torn tail. `Wal.mark_synced` vouches for them once a
+second.
 """
 
 import errno
@@ -57,7 +58,9 @@ from raftcache.storage.wal_format import (
     claimed_number,
     decode_records,
     describe_position,
+    is_damaged_batch,
     is_segment_header_valid,
+    place_of,
     position_of,
     read_batch,
     segment_seed,
@@ -85,6 +88,8 @@ class Scanned:
     header_valid: bool
     batches: dict[int, tuple[BatchHeader, list[Record]]]
     """By offset; every batch whose checksum is right, also those behind a bad one."""
+    damaged: set[int]
+    """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
     blank: bool
     """Nothing but zeros after the header: allocated ahead, never used."""
     whole: bool
@@ -201,7 +206,9 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId, tolerant: bool) 
     strays = [record for _, records in misnamed.values() for record in records if isinstance(record, Entries)]
     blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
     whole = readable and (not valid or segment.size >= size_at_birth(header))
-    return Scanned(segment, valid, batches, blank, whole, strays)
+    ends = {batch.end for batch, _ in batches.values()}
+    damaged = {offset for offset in ends - batches.keys() if is_damaged_batch(content, offset)}
+    return Scanned(segment, valid, batches, damaged, blank, whole, strays)
 
 
 def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[BatchHeader, list[Record]]]:
@@ -250,6 +257,12 @@ def first_segment(scanned: dict[int, Scanned], watermark: Position) -> int:
     return max(proven, default=min(oldest, watermark >> OFFSET_BITS) if watermark else oldest)
 
 
+def ends_at_damaged_batch(scanned: dict[int, Scanned], end: Position) -> bool:
+    """Whether the valid batches stop at `end` because the next batch was damaged after it had been written completely."""
+    number, offset = place_of(end)
+    return number in scanned and offset in scanned[number].damaged
+
+
 def _require(
     scanned: dict[int, Scanned], stop: Position, watermark: Position, directory: str, recovered: Recovered
 ) -> None:
@@ -278,6 +291,14 @@ def _require(
             f"{path} {what}. The log is proven to have been on the disk up to {describe_position(watermark)}, so "
             f"acknowledged entries may be lost. Replicas that the log names up to there: {known}. {ADVICE}",
             metadata={"file": path, "offset": str(offset), "watermark": str(watermark)},
+        )
+    if ends_at_damaged_batch(scanned, stop):
+        number, offset = place_of(stop)
+        path = segment_path(directory, number)
+        raise Corruption(
+            f"{path} is damaged at offset {offset}. The batch there was written completely, so its entries may have been "
+            f"acknowledged. {ADVICE}",
+            metadata={"file": path, "offset": str(offset)},
         )
     for number, found in scanned.items():
         if number in recovered.segments and not found.header_valid:

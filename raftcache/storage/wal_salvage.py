@@ -29,7 +29,7 @@ from raftcache.storage.segment import Damage, Segment, segment_path
 from raftcache.storage.wal_format import (
     BATCH_ALIGNMENT,
     BATCH_HEADER_BYTES,
-    END_BYTES,
+    SECTOR_BYTES,
     SEGMENT_HEADER_BYTES,
     BatchHeader,
     Compact,
@@ -46,10 +46,15 @@ from raftcache.storage.wal_format import (
     place_of,
     position_of,
 )
-from raftcache.storage.wal_recovery import ADVICE, Recovered, Scanned, first_segment, proven_watermark, recover
-
-SECTOR_BYTES = 512
-"""The least that a disk loses at once."""
+from raftcache.storage.wal_recovery import (
+    ADVICE,
+    Recovered,
+    Scanned,
+    ends_at_damaged_batch,
+    first_segment,
+    proven_watermark,
+    recover,
+)
 
 _EMPTY: LogEnd = (Term(0), Index(0))
 
@@ -158,7 +163,11 @@ class _Salvage:
         recovered = self._recovered
         self._read_batches()
         self._read_ledger()
-        if recovered.end < self._watermark or _is_cut_short(self._scanned, recovered.end):
+        if (
+            recovered.end < self._watermark
+            or ends_at_damaged_batch(self._scanned, recovered.end)
+            or _is_cut_short(self._scanned, recovered.end)
+        ):
             self._report(max(recovered.end, self._watermark))
             self._suspect(max(recovered.end, self._watermark))
             if not self._ledger.closed and not _ends_visibly(self._scanned, max(recovered.end, self._watermark)):
@@ -362,8 +371,7 @@ def _ends_visibly(scanned: dict[int, Scanned], end: Position) -> bool:
     found = scanned.get(number)
     if found is None or not found.whole or not found.header_valid:
         return False
-    # A batch may end in zeros: its padding, and the end of an empty log.
-    last_bytes = min(offset % SECTOR_BYTES, BATCH_ALIGNMENT + END_BYTES)
+    last_bytes = min(offset % SECTOR_BYTES, BATCH_ALIGNMENT)
     return (
         not _is_blank(found.segment, offset - last_bytes, last_bytes)
         and _is_blank(found.segment, offset, max(0, found.segment.size - offset))

@@ -9,7 +9,8 @@ Within the first two, a node keeps one current copy of its hard state. Then noth
 operator. Beyond them shards may stop and nodes may refuse to start, but no answer may be wrong.
 
 All three need a **witness**: something on the same disk says that the log was synced past the place where the damage begins, and
-the hard state does not go back to an older one. Damage without a witness leaves a disk that an honest power cut could have left, so
+the hard state does not go back to an older one. A single flipped bit needs no such proof, because no power cut leaves one: the rest of its
+batch is the witness. Damage without a witness leaves a disk that an honest power cut could have left, so
 no recovery can tell. The budget "unwitnessed" allows only that, to show that it does harm.
 
 Rule of this file: it judges by the bytes before and after, never by what the product's recovery makes of the damage.
@@ -35,7 +36,7 @@ from raftcache.storage.wal_format import (
     segment_seed,
 )
 from tests.simulation.damage import DAMAGE, Files, Scene
-from tests.simulation.disk import SimulatedDisk
+from tests.simulation.disk import SECTOR_BYTES, SimulatedDisk
 from tests.simulation.ghost_disk import LOG, entry_survives
 
 if TYPE_CHECKING:
@@ -146,7 +147,8 @@ class Budget:
             if batch in gone and previous not in gone
         ]
         proven = max([vouched, *[batch.header.synced_upto for batch in sound]])
-        witnessed = max(after) == max(before, default=None) and max(beginnings, default=-1) < proven
+        shown = max(beginnings, default=-1) < proven or _is_one_flipped_bit(node.disk, files, lost)
+        witnessed = max(after) == max(before, default=None) and shown
         if self._name == "unwitnessed":
             return not witnessed
         if self._name != "scattered" or not witnessed:
@@ -205,6 +207,16 @@ def _batches(disk: SimulatedDisk, node: NodeId) -> list[_Batch]:
             if (header := read_batch(content, magic - 4, seed)) is not None:
                 found.append(_Batch(path, position_of(number, header.offset), header))
     return found
+
+
+def _is_one_flipped_bit(disk: SimulatedDisk, files: Files, lost: list[_Batch]) -> bool:
+    """Whether the damage changes one bit of one batch that is on the platter, and leaves no new sector of zeros."""
+    if len(files) != 1 or len(lost) != 1 or not disk.survives(lost[0].path, lost[0].header.offset, lost[0].header.end):
+        return False
+    before, after = disk.content(lost[0].path), files[lost[0].path] or b""
+    changed = int.from_bytes(before, "little") ^ int.from_bytes(after, "little")
+    sector = (changed.bit_length() - 1) // 8 // SECTOR_BYTES * SECTOR_BYTES
+    return len(before) == len(after) and changed.bit_count() == 1 and any(after[sector : sector + SECTOR_BYTES])
 
 
 def _lost(disk: SimulatedDisk, batches: list[_Batch], files: Files) -> list[_Batch]:

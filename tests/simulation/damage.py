@@ -55,8 +55,20 @@ class Scene:
 
 
 def flipped_bit(scene: Scene) -> Files:
-    at = scene.place(scene.path)
-    return scene.patched([(scene.path, at, bytes([scene.disk.content(scene.path)[at] ^ 1 << scene.draw.randrange(8)]))])
+    """In the log, half of the bits lie in the newest batch, for which no later batch vouches."""
+    path, at = scene.path, scene.place(scene.path)
+    # The last write to a spare segment is its header, at offset 0.
+    written = [
+        each
+        for each in scene.disk.paths()
+        if each.endswith(".wal") and any(w.offset for w in scene.disk.writes_to(each)[-1:])
+    ]
+    if path in written and scene.draw.random() < 0.5:
+        path = written[-1]
+        newest = scene.disk.writes_to(path)[-1]
+        at = newest.offset + scene.draw.randrange(max(1, len(newest.after)))
+    bit = 1 << scene.draw.randrange(8)
+    return scene.patched([(path, at, bytes(byte ^ bit for byte in scene.disk.content(path)[at : at + 1]))])
 
 
 def lost_write(scene: Scene) -> Files:

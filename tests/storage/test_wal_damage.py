@@ -139,10 +139,8 @@ def test_a_tail_cut_at_every_byte_loses_the_unsynced_batch_or_nothing(on: str, t
             machine.overwrite(path, content[:cut] + rest + content[end:])
             recovered = machine.open()
             found = state_of(recovered)
-            # The last byte of the batch may be padding, and zero anyway.
-            assert found == whole if cut == end else found in (without, whole)
-            if cut < end - 8:
-                assert found == without
+            assert (whole if cut == end else without) == found
+            if cut < end:
                 # Cut once is cut for good, even if the bytes come back.
                 recovered.close()
                 machine.overwrite(path, content)
@@ -162,7 +160,7 @@ def test_a_batch_that_was_cut_does_not_come_back() -> None:
     wal.write([write(1, entries(5, 8))])
     content = bytearray(machine.read(path))
     saved = bytes(content)
-    content[torn + 4 : torn + 12] = bytes(8)
+    content[torn : torn + 8] = bytes(8)
     machine.overwrite(path, bytes(content))
     wal = machine.open()
     assert wal.log(R1).last_index() == 2
@@ -185,13 +183,13 @@ def test_a_torn_tail_may_hold_what_looks_like_a_batch() -> None:
     torn = used_bytes(machine, path)
     wal.write([write(1, [entry(3, data=b"".join(BATCH_MAGIC_BYTES + bytes(pad) for pad in range(9)))])])
     content = bytearray(machine.read(path))
-    content[torn + 4 : torn + 12] = bytes(8)
+    content[torn : torn + 8] = bytes(8)
     machine.overwrite(path, bytes(content))
     assert 2 == machine.open().log(R1).last_index()
 
 
-def test_damage_to_the_very_last_unvouched_batch_is_taken_for_a_torn_tail() -> None:
-    """The stated limit: until something vouches for the last synced batch, damage to it cannot be told from a crash."""
+def test_zeros_in_the_very_last_unvouched_batch_are_taken_for_a_torn_tail() -> None:
+    """The stated limit: until something vouches for the last synced batch, zeros in its place cannot be told from a crash."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -201,7 +199,8 @@ def test_damage_to_the_very_last_unvouched_batch_is_taken_for_a_torn_tail() -> N
     start = used_bytes(machine, path)
     wal.write([write(1, entries(3, 5))])
     wal.sync()
-    disk_of(machine).flip_bit(path, start + 40, 1)
+    content = machine.read(path)
+    disk_of(machine).damage(path, content[:start].ljust(len(content), b"\0"))
     assert machine.open().log(R1).last_index() == 2
 
 
@@ -217,7 +216,8 @@ def test_marking_the_log_synced_closes_the_gap_at_the_tail() -> None:
     operations = disk_of(machine).operations
     wal.mark_synced()
     assert disk_of(machine).operations == operations
-    disk_of(machine).flip_bit(path, start + 40, 1)
+    content = machine.read(path)
+    disk_of(machine).damage(path, content[:start].ljust(len(content), b"\0"))
     with pytest.raises(Corruption, match="proven to have been on the disk"):
         machine.open()
 

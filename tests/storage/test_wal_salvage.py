@@ -156,7 +156,7 @@ def test_an_unreadable_page_costs_only_its_entries() -> None:
     machine, wal = logged(12)
     wal.close()
     disk_of(machine).inject("pread", errno.EIO, path_part=".wal", times=2)
-    assert ([[], [8, 9, 10, 11, 12]], (1, 12)) == shape(machine.open())
+    assert ([[], [7, 8, 9, 10, 11, 12]], (1, 12)) == shape(machine.open())
 
 
 @pytest.mark.parametrize("restart", [False, True])
