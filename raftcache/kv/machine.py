@@ -92,7 +92,7 @@ from raftcache.kv.operations import (
     WriteResult,
 )
 from raftcache.kv.records import Records
-from raftcache.kv.restored import session_offset
+from raftcache.kv.restored import session_number_min
 from raftcache.kv.scan import scan
 from raftcache.kv.sessions import Session, Sessions
 from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT, slot_of
@@ -154,7 +154,7 @@ class Machine:
         self._flushing: tuple[Flushed, State] | None = None
         """What they will be when all that is frozen is stored, and what is to be stored last."""
         self._subscribers: list[Subscriber] = []
-        self._sessions = Sessions.load(records, SessionLimits.load(records))
+        self._sessions = Sessions.load(records, self.shard, state.session_number)
         self._halted = False
         """Set while an entry is being applied; still set after one that raised."""
         self._keys.own(self.ranges)
@@ -206,6 +206,7 @@ class Machine:
             clock_ms=clock_ms,
             record_count=hashes.record_count(),
             state_hash=hashes.total(),
+            session_number=0,
             session_count=0,
             session_hash=0,
         ).store(records)
@@ -445,6 +446,7 @@ class Machine:
             clock_ms=self.clock_ms,
             record_count=self.record_count,
             state_hash=self.state_hash,
+            session_number=self._sessions.last_number,
             session_count=len(self._sessions),
             session_hash=0,
         )
@@ -618,7 +620,8 @@ class Machine:
                     operation.carry_out(keys)
                 return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
-                return SessionResult(keys.revision, self._sessions.open(index, position, session_offset(keys.revision)))
+                session = self._sessions.open(index, position, session_number_min(keys.revision))
+                return SessionResult(keys.revision, session)
             case CloseSession():
                 closed = self._sessions.close(operation.session)
                 return WriteResult(keys.revision, deleted=closed)

@@ -45,7 +45,7 @@ INVENTORY_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
 META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
-_STATE = Struct(">BBQQQQQ16sQ16s")
+_STATE = Struct(">BBQQQQQ16sQQ16s")
 _OWNERSHIP = Struct(">BQQH")
 _RANGE = Struct(">HH")
 _CONFIGURATION = Struct(">BQQ")
@@ -67,6 +67,8 @@ class State:
     """Shard time. Invariant: never goes back."""
     record_count: int
     state_hash: int
+    session_number: int
+    """The number in the id of the newest session that the shard has opened; 0 before the first."""
     session_count: int
     session_hash: int
     """Sum modulo 2^128 of the hashes of the session records. 0 and meaningless where not `complete`."""
@@ -81,6 +83,7 @@ class State:
             self.clock_ms,
             self.record_count,
             self.state_hash.to_bytes(HASH_BYTES, "big"),
+            self.session_number,
             self.session_count,
             self.session_hash.to_bytes(HASH_BYTES, "big"),
         )
@@ -90,7 +93,9 @@ class State:
     def load(records: Records) -> "State":
         body = load_body(records, STATE_KEY)
         try:
-            _, complete, index, term, revision, clock_ms, count, digest, sessions, session_digest = _STATE.unpack(body)
+            _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
+                _STATE.unpack(body)
+            )
         except struct_error as error:
             raise damaged(STATE_KEY, body, f"is no state: {error}") from error
         return State(
@@ -101,6 +106,7 @@ class State:
             clock_ms=clock_ms,
             record_count=count,
             state_hash=int.from_bytes(digest, "big"),
+            session_number=number,
             session_count=sessions,
             session_hash=int.from_bytes(session_digest, "big"),
         )

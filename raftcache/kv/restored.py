@@ -31,6 +31,9 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
     return max(by_clock, by_backup)
 
 
-def session_offset(revision: int) -> int:
-    """What a shard adds to the log index in the id of a new session: a restored cluster's log begins anew. At most 42 bits."""
-    return revision >> 7 if revision >= RESTORED_MIN else 0
+def session_number_min(revision: int) -> int:
+    """The lowest number in the id of a session that a shard opens at this revision; at most 47 bits.
+
+    A restored shard thus begins above the sessions of the old cluster, unless that opened more than 62 of them per millisecond.
+    """
+    return revision >> 2 if revision >= RESTORED_MIN else 0

@@ -8,6 +8,7 @@ above it, is refused. Numbers inside the window may arrive in any order: clients
 Rules of this file:
 - everything here is a function of the log: ids, order, evictions. No clock; a session ends when the client closes it,
   or when it is the least recently used and there are too many, or too many bytes of replies, in the shard;
+- an id names its shard, and is never given out again. A stamp with another shard's id finds no session, and changes nothing;
 - a session that is gone is *gone*: its commands get SESSION_EXPIRED, and are never applied as if they were new;
 - refusals are kept like any other reply. Otherwise a late duplicate could be applied after the client has read that the
   command was refused. Two are not kept: refusals by the session itself, which change nothing, and WRONG_SHARD, after which
@@ -27,7 +28,7 @@ from struct import error as struct_error
 from typing import TypeGuard
 
 from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
-from raftcache.ids import Index, Revision
+from raftcache.ids import Index, Revision, ShardId
 from raftcache.kv.layout import TABLE_SESSIONS, MalformedBytes, damaged, hash_of, newer, seal, table_end, unseal
 from raftcache.kv.limits import check_integer
 from raftcache.kv.meta import SessionLimits
@@ -41,8 +42,8 @@ _HEAD = Struct(">BQQII")
 """Version, first unacked, used index, used position, count of replies."""
 _REPLY = Struct(">QI")
 
-POSITION_BITS = 20
-"""A session's id is `index << 20 | position`: unique, never 0, and room for 2^43 log entries (278 years at 1,000/s)."""
+SHARD_BITS = 16
+"""A session's id is `number << 16 | shard`, so no two shards give out the same id. The number counts from 1, and has 47 bits."""
 
 REPLY_OVERHEAD_BYTES = 128
 """What one kept reply costs in memory beyond its bytes (dict slot, int, bytes header), counted into the byte limits."""
@@ -128,7 +129,11 @@ class Session:
 class Sessions:
     """The sessions of one shard, least recently used first."""
 
-    def __init__(self, limits: SessionLimits) -> None:
+    def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
+        assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
+        self.last_number = last_number
+        """The number in the id of the newest session, open or not; 0 before the first. The owner stores it."""
+        self._shard = shard
         self._limits = limits
         self._sessions: dict[int, Session] = {}
         """By id, in order of use: a dict keeps insertion order, and use means removing and inserting again."""
@@ -161,7 +166,7 @@ class Sessions:
     def sample(self, draw: int) -> bytes:
         """Some sessions with their replies, chosen by a large number: equal on equal replicas. All would take too long."""
         sessions = list(self._sessions.values())
-        sample = self._reply_bytes.to_bytes(8, "big")
+        sample = self._reply_bytes.to_bytes(8, "big") + self.last_number.to_bytes(8, "big")
         for place in range(min(len(sessions), SAMPLE_SESSIONS)):
             session = sessions[(draw + place) % len(sessions)]
             session.unfold_runs()
@@ -201,16 +206,16 @@ class Sessions:
 
     # --- For the machine, while it applies ---
 
-    def open(self, index: Index, position: int, offset: int = 0) -> int:
+    def open(self, index: Index, position: int, number_min: int) -> int:
         """A new session for the command at this log position; the least recently used one goes if there are too many.
 
-        `offset` never falls: see `restored.session_offset`.
+        Returns its id, whose number is at least `number_min` (see `restored.session_number_min`).
         """
-        assert 0 <= position < 1 << POSITION_BITS, f"position {position} in a batch"
-        assert 0 < index + offset < 1 << (63 - POSITION_BITS), f"log index {index} leaves no room for a position"
+        self.last_number = max(self.last_number + 1, number_min)
+        assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
         if len(self._sessions) >= self._limits.sessions_max:
             self._remove(next(iter(self._sessions)))
-        session = Session((index + offset) << POSITION_BITS | position, used_index=index, used_position=position)
+        session = Session(self.last_number << SHARD_BITS | self._shard, used_index=index, used_position=position)
         self._sessions[session.id] = session
         self._latest = session
         self._touched[session.id] = None
@@ -230,12 +235,7 @@ class Sessions:
         if session is None or session.id != session_id:
             session = self._use(session_id)
         if session is None:
-            return Failure(
-                SessionExpired.reason,
-                f"session {session_id} is not known to this shard: it was closed, pushed out by newer ones (at most "
-                f"{self._limits.sessions_max} in a shard), or never opened here; whether an earlier attempt of this "
-                f"command was applied is unknown",
-            )
+            return self._unknown(session_id)
         session.used_index = index
         session.used_position = position
         sequence = stamp.sequence
@@ -304,6 +304,17 @@ class Sessions:
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
+
+    def _unknown(self, session_id: int) -> Failure:
+        if shard_of_session(session_id) == self._shard:
+            why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here"
+        else:
+            why = f"its id names shard {shard_of_session(session_id)}, and a write needs a session in the shard of its keys"
+        return Failure(
+            SessionExpired.reason,
+            f"session {session_id} is not known to shard {self._shard}: {why}; whether an earlier attempt of this command was "
+            "applied is unknown",
+        )
 
     def _refuse(self, session: Session, sequence: int) -> Failure:
         first, limits = session.first_unacked, self._limits
@@ -412,10 +423,10 @@ class Sessions:
         self._hash += self._flushed[session_id]
 
     @staticmethod
-    def load(records: Records, limits: SessionLimits) -> "Sessions":
+    def load(records: Records, shard: ShardId, last_number: int) -> "Sessions":
         """What was flushed. Raises: `Corruption`, `UnsupportedVersion`."""
         found: list[Session] = []
-        sessions = Sessions(limits)
+        sessions = Sessions(SessionLimits.load(records), shard, last_number)
         for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):
             session = _decode(key, record)
             found.append(session)
@@ -425,6 +436,11 @@ class Sessions:
         found.sort(key=lambda session: (session.used_index, session.used_position))
         sessions._sessions = {session.id: session for session in found}
         return sessions
+
+
+def shard_of_session(session_id: int) -> ShardId:
+    """The shard that gave out this session id."""
+    return ShardId(session_id & ((1 << SHARD_BITS) - 1))
 
 
 def _kept_result(reply: bytes | int) -> Result:

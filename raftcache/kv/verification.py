@@ -18,7 +18,7 @@ from raftcache.kv.layout import (
     decode_record,
     unseal,
 )
-from raftcache.kv.meta import META_KEYS, Inventory, Ownership, SessionLimits, State, StoredConfiguration, count_usage
+from raftcache.kv.meta import META_KEYS, Inventory, Ownership, State, StoredConfiguration, count_usage
 from raftcache.kv.records import Records
 from raftcache.kv.sessions import Sessions
 from raftcache.kv.slots import slot_of
@@ -110,7 +110,7 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
         found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")
-    sessions = Sessions.load(records, SessionLimits.load(records))
+    sessions = Sessions.load(records, ownership.shard, state.session_number)
     found.session_count = len(sessions)
     if (state.session_count, state.session_hash) != (len(sessions), sessions.flushed_hash()):
         found.add(

@@ -164,7 +164,7 @@ Global___Guard: _TypeAlias = Guard  # noqa: Y015
 @_typing.final
 class SessionStamp(_message.Message):
     """Makes retries of a write safe: a shard applies each (session, sequence) once, and answers a repetition with the first
-    answer. A session belongs to one shard; open it with OpenSession.
+    answer. A session belongs to one shard; open it with OpenSession. Other shards refuse it with SESSION_EXPIRED.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -40,10 +40,10 @@ def sample_log(seed: int, *, entries: int = 120) -> list[bytes]:
     opened: list[int] = [1]
     for number in range(entries):
         commands: list[Command] = []
-        for position in range(rng.randrange(0, 16)):
+        for _ in range(rng.randrange(0, 16)):
             operation = _operation(rng, opened, epoch=number)
             if isinstance(operation, OpenSession):
-                opened.append((number + 2) << 20 | position)
+                opened.append(len(opened) << 16 | 7)
             stamp = None
             if rng.random() < 0.6 and not isinstance(operation, (OpenSession, CloseSession)):
                 stamp = SessionStamp(rng.choice(opened[-4:]), rng.randrange(0, 14), rng.randrange(0, 8))

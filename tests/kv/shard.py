@@ -39,12 +39,13 @@ class Shard:
         limits: KvLimits | None = None,
         ranges: tuple[tuple[Slot, Slot], ...] = ALL_SLOTS,
         records: MemoryRecords | None = None,
+        shard: int = 7,
     ) -> None:
         self.limits = limits or KvLimits()
         self._records = MemoryRecords() if records is None else records
         Machine.create(
             self._records,
-            shard=ShardId(7),
+            shard=ShardId(shard),
             ranges=ranges,
             epoch=1,
             index=Index(1),

@@ -63,11 +63,12 @@ class Twin:
         self.keys: dict[bytes, KeyEntry] = {}
         self.revision = 0
         self.sessions: dict[int, TwinSession] = {}
+        self.opened = 0
 
-    def apply(self, operation: Operation, stamp: SessionStamp | None, position: int) -> Result | str:
+    def apply(self, operation: Operation, stamp: SessionStamp | None) -> Result | str:
         """The result, or the reason of the refusal."""
         if stamp is None:
-            return self.decide(operation, position)
+            return self.decide(operation)
         session = self.sessions.pop(stamp.session, None)
         if session is None:
             return "SESSION_EXPIRED"
@@ -79,18 +80,19 @@ class Twin:
         if not session.first_unacked <= stamp.sequence < session.first_unacked + WINDOW:
             return "SESSION_WINDOW"
         if stamp.sequence not in session.replies:
-            session.replies[stamp.sequence] = self.decide(operation, position)
+            session.replies[stamp.sequence] = self.decide(operation)
         return session.replies[stamp.sequence]
 
-    def decide(self, operation: Operation, position: int) -> Result | str:
+    def decide(self, operation: Operation) -> Result | str:
         before = dict(self.keys)
         next_revision = self.revision + 1
         try:
             if isinstance(operation, OpenSession):
                 if len(self.sessions) == SESSIONS_MAX:
                     del self.sessions[next(iter(self.sessions))]
-                self.sessions[position] = TwinSession()
-                return SessionResult(self.revision, position)  # type: ignore[arg-type]
+                self.opened += 1
+                self.sessions[self.opened << 16 | 7] = TwinSession()
+                return SessionResult(self.revision, self.opened << 16 | 7)  # type: ignore[arg-type]
             if isinstance(operation, CloseSession):
                 found = self.sessions.pop(operation.session, None) is not None
                 return WriteResult(self.revision, deleted=found)  # type: ignore[arg-type]
@@ -255,15 +257,14 @@ def test_the_machine_agrees_with_its_twin(
         operations: list[Operation] = []
         stamps: list[SessionStamp | None] = []
         expected: list[Result | str] = []
-        index = shard.machine.applied_index + 1
-        for position, (operation, stamp) in enumerate(steps):
+        for operation, stamp in steps:
             if isinstance(operation, CloseSession):
                 operation = CloseSession(session_of(operation.session))
             if stamp is not None:
                 stamp = replace(stamp, session=session_of(stamp.session))
             operations.append(operation)
             stamps.append(stamp)
-            outcome = twin.apply(operation, stamp, index << 20 | position)
+            outcome = twin.apply(operation, stamp)
             if isinstance(outcome, SessionResult) and outcome.session not in opened:
                 opened.append(outcome.session)
             # As it is now: a later command must not change what this one answered.

@@ -24,15 +24,16 @@ from raftcache.kv.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Restore,
     Result,
     SessionResult,
     SessionStamp,
     SetOwnership,
     WriteResult,
 )
+from raftcache.kv.restored import COUNTED_FROM_MS, first_revision
 from raftcache.kv.sessions import (
     PLAIN_REPLY_BYTES,
-    POSITION_BITS,
     REPLY_OVERHEAD_BYTES,
     RETRIED_FAILURE,
     SESSION_VERSION,
@@ -85,6 +86,37 @@ def test_retries_within_one_entry_are_caught(shard: Shard) -> None:
     stamps = [SessionStamp(session, 1, 1)] * 3
     results = shard.run(*[Increment(b"n")] * 3, stamps=stamps)
     assert [IncrementResult(1, 1)] * 3 == results  # type: ignore[arg-type]
+
+
+def test_a_stamp_of_another_shard_is_refused() -> None:
+    """Two shards with equal logs give out different ids, so a stray write takes no number from another client's session."""
+    first, second = Shard(shard=1), Shard(shard=2)
+    stray, own = first.open(), second.open()
+    refusal = second.refused(Put(b"stray", b"1"), SessionStamp(stray, 1, 1))
+    assert "SESSION_EXPIRED" == refusal.reason
+    assert "its id names shard 1" in refusal.message
+    second.one(CloseSession(stray))
+    second.one(Put(b"own", b"2"), SessionStamp(own, 1, 1))
+    assert (None, b"2") == (second.value(b"stray"), second.value(b"own"))
+
+
+def test_the_id_of_a_closed_session_is_not_given_out_after_a_reload(shard: Shard) -> None:
+    """A delayed write of the old session would otherwise be applied in the new one."""
+    closed = shard.open()
+    shard.one(CloseSession(closed))
+    shard.reload()
+    assert closed < shard.open()
+
+
+def test_a_restored_shard_gives_out_no_id_of_the_clusters_before_it() -> None:
+    """The same backup is restored twice, a second apart, and each shard opens a hundred sessions."""
+    ids = []
+    for now_ms in (None, COUNTED_FROM_MS, COUNTED_FROM_MS + 1000):
+        shard = Shard()
+        if now_ms is not None:
+            shard.one(Restore(first_revision(saved=5, saved_ms=COUNTED_FROM_MS, now_ms=now_ms), []))
+        ids += [shard.open() for _ in range(100)]
+    assert sorted(set(ids)) == ids
 
 
 def test_numbers_in_the_window_come_in_any_order(shard: Shard) -> None:
@@ -172,7 +204,7 @@ def test_session_ids_come_from_the_log_position(shard: Shard) -> None:
     other = Shard().run(OpenSession(), OpenSession())
     assert results == other
     ids = [result.session for result in results if isinstance(result, SessionResult)]
-    assert [2 << 20, 2 << 20 | 1] == ids
+    assert [1 << 16 | 7, 2 << 16 | 7] == ids
 
 
 @pytest.mark.parametrize("reloaded", [False, True])
@@ -405,13 +437,13 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
         start = first + data.draw(st.integers(0, 6))
         stamps = [SessionStamp(session, start + place, first) for place in range(data.draw(st.integers(1, 9)))]
         puts = [Put(data.draw(st.sampled_from([b"a", b"b", b"c", b"d"])), b"%d" % stamp.sequence) for stamp in stamps]
-        # The id of a session is the position of its command.
+        # A session records the position of the command that opened it.
         opening = Command(OpenSession(), SHARD_WIDE)
         commands = [Command(put, slot_of(put.key), stamp) for put, stamp in zip(puts, stamps, strict=True)]
         entry = encode_batch([*commands, opening], proposed_ms=0)
         found, expected = together.apply(entry), one_by_one.apply(entry)
         assert isinstance(expected[-1], SessionResult)
-        assert one_by_one.machine.applied_index << POSITION_BITS | len(puts) == expected[-1].session
+        assert len(puts) == one_by_one.machine._sessions._sessions[expected[-1].session].used_position
         assert expected == spread(found)
         run = run_of(PutMany([put.key for put in puts], [put.value for put in puts]), stamps[0], by_column=True)
         assert expected == spread(by_column.apply(encode_batch([run, opening], proposed_ms=0)))
