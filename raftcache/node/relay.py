@@ -30,6 +30,7 @@ class Relay:
         """By topic, a word. Fronts add theirs."""
         self.node = node
         self._network = surroundings.network
+        self._clock = surroundings.clock
         self.running = running
         """Raises `Unavailable` outside a cluster."""
 
@@ -55,6 +56,18 @@ class Relay:
         """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
         engine = self.running()
         engine.places.learned_leader(shard, None, engine.router.retry)
+
+    def time_of_day_ms(self, shard: ShardId) -> int:
+        """The time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
+
+        It is the time by which this leader would judge a key that is to expire at a time of day (see `timekeeping`).
+
+        Raises: `Unavailable` unless this node leads the shard and has asked the voters in its term.
+        """
+        replica = self.running().local(shard)
+        if replica is None or not replica.leads or replica.time.settled_term != replica.raft.term:
+            raise Unavailable(f"node {self.node} does not lead shard {shard}, or has only just been elected")
+        return replica.time.time_of_day(self._clock.monotonic_ns())[0]
 
     def reaches(self, node: NodeId) -> bool:
         """Whether the connection to another node is up."""

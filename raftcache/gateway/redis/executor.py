@@ -205,7 +205,7 @@ class Executor:
 
     def _new_view(self, run: _Run) -> View:
         job, gateway = run.job, self._gateway
-        now_ms = gateway.clock.wall_ms()
+        now_ms = self._relay.time_of_day_ms(job.shard)
         view = View(self._table, gateway.kv_limits, job.slot, run.read, now_ms=now_ms, protocol=job.protocol)
         view.deadline_ns, view.revision = job.deadline_ns, run.revision
         return view

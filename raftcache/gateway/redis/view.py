@@ -76,7 +76,7 @@ class View:
         self.limits = limits
         self.slot = slot
         self.now_ms = now_ms
-        """The time of day."""
+        """The time of day, by the wall clocks of a majority of the shard's voters."""
         self.protocol = protocol
         """Of the client."""
         self.revision = 0
