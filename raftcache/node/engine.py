@@ -498,8 +498,10 @@ class Engine:
         self.router.tick(now_ns)
         self.room.check_memory()
         self.log.tick()
-        if self._ticks % HOUSEKEEPING_TICKS == 0:
+        # From the first tick on: an old copy of a data directory should hear of it before it has voted.
+        if self._ticks % HOUSEKEEPING_TICKS == 1:
             self.network.greet(node for node in self.directory.nodes if node != self.places.node)
+        if self._ticks % HOUSEKEEPING_TICKS == 0:
             self.room.check()
             self._check_logs()
             self.log.keep_house()

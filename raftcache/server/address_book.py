@@ -2,6 +2,10 @@
 
 It is written beside the event loop, one save after the other, because a disk may hang. A save that fails is no loss at once: the
 next one has all of it.
+
+How far the other nodes' disks are changes with every write, so it also goes into a `PeerProgressFile` at once. That write reaches
+only the page cache and runs on the event loop, like a write to the log. It waits while the file is synced, so a disk that hangs
+stops these writes and not the loop.
 """
 
 from collections.abc import Callable, Container
@@ -11,7 +15,9 @@ from raftcache.ids import NodeId
 from raftcache.storage.data_directory import DataDirectory
 
 SAVE_EVERY_NS = 10 * NS_PER_SECOND
-"""How far other nodes' disks are, which changes all the time."""
+"""How often a busy node writes the whole book, which replaces a damaged file."""
+SYNC_EVERY_NS = NS_PER_SECOND // 4
+"""How much of other nodes' progress a power cut may take. Four more syncs a second cost even a rotating disk under 5 %."""
 
 RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 """Does the first off the loop, then the second on it."""
@@ -34,6 +40,15 @@ class AddressBook:
         self._saving = self._unsaved = False
         self._saved_ns = 0
         self._saved = self._lives()
+        self._progress = data.open_peer_progress()
+        for node, met in self._progress.found.items():
+            # The book says in which life a node was met last. Deleting it thus makes this node forget all of them.
+            if node in self.met and self.met[node][0] == met[0]:
+                self.met[node] = max(self.met[node], met)
+        self._syncing = self._unsynced = False
+        self._synced_ns = 0
+        self._unwritten: set[NodeId] = set()
+        """The nodes that have advanced during the running sync."""
 
     def on_heard(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
         """The node wants to be dialed at `address`. Saved only where this is news: an address, or another life of the node.
@@ -48,15 +63,33 @@ class AddressBook:
             self.heard = {n: a for n, a in self.heard.items() if n in members or n == node}
         self._save()
 
-    def on_met(self) -> None:
-        """How far other disks are is saved now and then: so a copy that is older than that is recognised also after a restart."""
-        if self._clock.monotonic_ns() - self._saved_ns >= SAVE_EVERY_NS:
-            self._save()
+    def on_met(self, node: NodeId) -> None:
+        """Records that the node's disk has advanced to `met[node]`, so that an older copy of it is refused after a restart too."""
+        if self._syncing:
+            self._unwritten.add(node)
+        else:
+            self._progress.write(node, self.met[node])
+            self._unsynced = True
+
+    def tick(self) -> None:
+        """Makes what `on_met` has recorded durable, in a thread. To be called about ten times a second."""
+        now_ns = self._clock.monotonic_ns()
+        if self._unsynced and not self._syncing and now_ns - self._synced_ns >= SYNC_EVERY_NS:
+            self._syncing, self._unsynced, self._synced_ns = True, False, now_ns
+            self._run_blocking(self._progress.sync, self._on_synced)
+            if now_ns - self._saved_ns >= SAVE_EVERY_NS:
+                self._save()
 
     def close(self) -> None:
         """Saves what the next start should know."""
+        self._progress.close()
         if not self._saving:
             self._data.save_addresses(self.heard, self.incarnations, self.met)
+
+    def _on_synced(self) -> None:
+        self._syncing = False
+        while self._unwritten:
+            self.on_met(self._unwritten.pop())
 
     def _lives(self) -> list[object]:
         """What is saved at once when it changes."""

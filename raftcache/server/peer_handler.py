@@ -88,8 +88,11 @@ class HostHandler:
         members = engine.directory.nodes if engine is not None and engine.directory.epoch > 0 else None
         self.book.on_heard(node, format_address(address), members)
 
-    def on_met(self) -> None:
-        self.book.on_met()
+    def on_met(self, node: NodeId) -> None:
+        self.book.on_met(node)
+
+    def on_housekeeping(self) -> None:
+        self.book.tick()
 
     def on_copy(self, reason: str, by: NodeId, life: int) -> None:
         """Ends the process before it promises anything more under a name that is not its own; but see `_settled`."""

@@ -4,6 +4,7 @@
     identity.json       cluster, node, incarnation; generated here, never configured
     lives.json          by which others tell this directory from a copy of it (`lives.py`)
     addresses.json      last known addresses of other nodes, which are hints, and the life in which each was met
+    peer-progress       how far the disks of other nodes were in those lives (`peer_progress.py`)
     log/                write-ahead log, hard state, tombstones of removed replicas (`wal.py`)
     replicas/<id>/      live state and checkpoints of one replica (`state.py`)
     events.log          what has happened, for operators; nothing depends on it (`server/journal_file.py`)
@@ -57,6 +58,7 @@ from raftcache.storage.hard_state import hard_state_paths
 from raftcache.storage.kept_files import KeptFiles
 from raftcache.storage.lives import LIVES, Lives, Met, draw_life, read_lives
 from raftcache.storage.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
+from raftcache.storage.peer_progress import PeerProgressFile
 from raftcache.storage.wal import Wal, WalConfig
 
 NO_CLUSTER = ClusterId(0)
@@ -227,6 +229,10 @@ class DataDirectory:
             for node, met in self._book("lives").items()
             if isinstance(met, list) and len(met) == 3
         }
+
+    def open_peer_progress(self) -> PeerProgressFile:
+        """Opens the file that holds newer positions than `met`, and creates it if it is missing. The caller closes it."""
+        return PeerProgressFile(self._disk, self.path)
 
     def _book(self, part: str) -> dict[NodeId, object]:
         path = f"{self.path}/{ADDRESSES}"

@@ -2,7 +2,7 @@
 
     lives.json      of every life its number, and how far its log and its votes were durable when it ended
 
-A node tells its peers in which life it is, and about ten times a second how far its disk is. Each peer remembers the last it
+A node tells its peers in which life it is, and ahead of its Raft messages how far its disk is. Each peer remembers the last it
 heard, and says so when they meet again. Whoever finds that he has not lived that life, or that it ended earlier on his disk,
 runs on a copy: what happened since, he forgot, and others may rely on it.
 

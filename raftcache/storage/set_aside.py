@@ -20,6 +20,7 @@ _OWN = (
     "identity.json",
     "lives.json",
     "addresses.json",
+    "peer-progress",
     "directory.json",
     "directory.patch",
     "init-plan.json",

@@ -310,7 +310,8 @@ class Accepted:
             raise ProtocolError(f"node {node} said in {len(payload)} bytes how far its disk is")
         log, votes = DURABLE.unpack(payload)
         self._local.remember(node, (self.life, log, votes))
-        self._local.handler.on_met()
+        if node in self._local.met:
+            self._local.handler.on_met(node)
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 

@@ -181,10 +181,22 @@ class Link:
             self._local.handler.on_dropped(self.node)
         if self.state is LinkState.UP:
             assert self._connection is not None
+            self._tell_durable()
             self._connection.pump()
         elif self.state is LinkState.IDLE and not self._closed:
             self.state = LinkState.DIALING
             self._dialing = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
+
+    def _tell_durable(self) -> bool:
+        """Queues how far this node's disk is, if that is news to the peer, and returns whether it was.
+
+        It leaves ahead of all messages. So a peer that gets a vote or an acknowledgement can tell a copy that lacks it.
+        """
+        if self._told is None or (durable := self._local.durable()) == self._told:
+            return False
+        self._told = durable
+        self.outbox.add_control(FrameType.DURABLE, DURABLE.pack(*durable))
+        return True
 
     def _mark_dirty(self) -> None:
         if not self._dirty:
@@ -216,10 +228,7 @@ class Link:
         if connection.silent_rounds * settings.housekeeping_ms >= settings.idle_timeout_ms:
             connection.abort(Unavailable(f"{self._peer} was silent for {settings.idle_timeout_ms} ms"))
             return
-        if self.state is LinkState.UP and self._told is not None and (durable := self._local.durable()) != self._told:
-            # Ten times a second at most, and nothing where nothing was written.
-            self._told = durable
-            self.outbox.add_control(FrameType.DURABLE, DURABLE.pack(*durable))
+        if self.state is LinkState.UP and self._tell_durable():
             connection.pump()
         if self.state is LinkState.UP and not self._ping_pending:
             if now_ns - self._ping_sent_ns >= settings.ping_interval_ms * NS_PER_MS:

@@ -117,8 +117,12 @@ class PeerHandler(Protocol):
         """Raft messages to `node` were dropped (at most one call per flush)."""
         ...
 
-    def on_met(self) -> None:
-        """`met` has changed: a peer's disk is further."""
+    def on_met(self, node: NodeId) -> None:
+        """The node has said how far its disk is, which `met[node]` holds now. Its messages that rely on that come afterwards."""
+        ...
+
+    def on_housekeeping(self) -> None:
+        """Called every `housekeeping_ms`."""
         ...
 
     def on_copy(self, reason: str, by: NodeId, life: int) -> None:

@@ -131,6 +131,9 @@ class Outbox:
         return True
 
     def add_control(self, kind: FrameType, payload: bytes) -> None:
+        """Queues a frame that leaves before all messages. A DURABLE frame replaces an older one that still waits."""
+        if self._control and kind is FrameType.DURABLE:
+            self._control = [each for each in self._control if each[0] is not kind]
         self._control.append((kind, payload))
 
     def add_call(self, call: Call) -> bool:

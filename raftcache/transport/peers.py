@@ -253,4 +253,5 @@ class PeerNetwork:
         for link in (*self._links.values(), *self._errands):
             link.housekeep(now_ns)
         self._listener.housekeep()
+        self._local.handler.on_housekeeping()
         self._schedule_housekeeping()

@@ -91,6 +91,31 @@ def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_pat
     assert "an old copy" in str(node.events("directory_set_aside")[-1]["reason"])
 
 
+@pytest.mark.slow
+def test_young_copy_is_refused_by_peers_that_were_killed_too(cluster: Cluster, tmp_path: Path) -> None:
+    """The copy lacks only the last writes of the same life, and all nodes are killed right after those."""
+    node = cluster.nodes[1]
+    wait_until(lambda: healthy(cluster), "the cluster to be healthy")
+    old = cluster.node_id(node)
+    node.pause()
+    shutil.copytree(node.data, tmp_path / "copy")
+    node.resume()
+    with raftcache.Client(cluster.nodes[0].address, timeout=60) as client:
+        for _ in range(75):
+            client.put("k", b"v")
+    wait_until(cluster.level, "the node to have acknowledged the writes")
+    for each in cluster.nodes:
+        each.kill()
+    shutil.rmtree(node.data)
+    shutil.copytree(tmp_path / "copy", node.data)
+    cluster.restart(cluster.nodes[0], cluster.nodes[2])
+    node.start(wait=False)
+    wait_until(lambda: not node.running, "the restored node to end")
+    assert "an old copy" in str(node.events("node_fatal")[-1]["reason"])
+    node.start()
+    until_replaced(cluster, node, old)
+
+
 @pytest.mark.parametrize(
     "lost", ["log/hard_state.*", pytest.param("log", marks=pytest.mark.long), pytest.param("*", marks=pytest.mark.long)]
 )

@@ -13,10 +13,11 @@ from raftcache.errors import IdentityMismatch, RaftCacheError, Unavailable
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
-from raftcache.server.address_book import SAVE_EVERY_NS
+from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
 from raftcache.server.peer_handler import EARLY_NS, SETTLED_NS, HostHandler
-from raftcache.storage.data_directory import DataDirectory
+from raftcache.storage.data_directory import ADDRESSES, DataDirectory
 from raftcache.storage.disk import exit_process
+from raftcache.storage.peer_progress import PEER_PROGRESS
 from tests.simulation.background import run_inline
 from tests.simulation.clock import ManualClock
 from tests.simulation.disk import SimulatedDisk
@@ -160,21 +161,63 @@ def test_life_in_which_a_node_was_met_survives_a_restart() -> None:
     assert {TWO: (77, 5, 6)} == again.book.met
 
 
-def test_progress_of_other_disks_is_saved_now_and_then() -> None:
-    """Ten times a second would be a sync too many each time."""
-    disk, clock = SimulatedDisk(Random(1)), ManualClock()
+def advanced(disk: SimulatedDisk, clock: ManualClock) -> HostHandler:
+    """A node that has met another one at (77, 5, 6), and has heard since that it is at (77, 9, 9)."""
     made, _ = handler(disk, clock=clock)
     made.book.met[TWO] = (77, 5, 6)
     made.on_connected(TWO, MOVED)
-    writes = disk.operations
     made.book.met[TWO] = (77, 9, 9)
-    made.on_met()
-    assert writes == disk.operations
+    made.on_met(TWO)
+    return made
+
+
+def test_progress_of_another_disk_survives_a_kill_at_once() -> None:
+    """No time has to pass and nothing is synced, so no copy is young enough to be let in."""
+    disk = SimulatedDisk(Random(1))
+    advanced(disk, ManualClock())
+    disk.kill()
+    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.met
+
+
+def test_progress_of_another_disk_survives_a_power_cut_soon() -> None:
+    """The last progress is synced though no further one follows, and an idle node syncs nothing."""
+    disk, clock = SimulatedDisk(Random(1)), ManualClock()
+    made = advanced(disk, clock)
+    clock.advance_ns(SYNC_EVERY_NS)
+    made.on_housekeeping()
+    operations = disk.operations
     clock.advance_ns(SAVE_EVERY_NS)
-    made.on_met()
+    made.on_housekeeping()
+    assert operations == disk.operations
     disk.crash(Random(1), power_cut=True)
-    again, _ = handler(disk)
-    assert {TWO: (77, 9, 9)} == again.book.met
+    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.met
+
+
+def test_progress_waits_for_a_sync_that_hangs() -> None:
+    """The event loop does not touch the file meanwhile, and writes the newest progress afterwards."""
+    disk, clock = SimulatedDisk(Random(1)), ManualClock()
+    made = advanced(disk, clock)
+    hanging: list[Callable[[], None]] = []
+    made.book._run_blocking = lambda work, done: hanging.append(done)
+    clock.advance_ns(SYNC_EVERY_NS)
+    made.on_housekeeping()
+    operations = disk.operations
+    made.book.met[TWO] = (77, 12, 9)
+    made.on_met(TWO)
+    assert operations == disk.operations
+    hanging[0]()
+    disk.kill()
+    assert {TWO: (77, 12, 9)} == handler(disk)[0].book.met
+
+
+@pytest.mark.parametrize(("lost", "known"), [(PEER_PROGRESS, {TWO: (77, 5, 6)}), (ADDRESSES, {})])
+def test_damaged_progress_accuses_nobody(lost: str, known: dict[NodeId, tuple[int, int, int]]) -> None:
+    """A damaged record is ignored, and so are all records without the address book, which operators delete to forget them."""
+    disk = SimulatedDisk(Random(1))
+    advanced(disk, ManualClock())
+    disk.kill()
+    disk.flip_bit(f"data/{lost}", 20, 0)
+    assert known == handler(disk)[0].book.met
 
 
 def test_node_on_a_copy_ends_and_does_not_start_again() -> None:

@@ -3,7 +3,7 @@
 An **impostor** is a process on a copy of a node's directory. It speaks in the node's name, nobody speaks to it, and the ghost does
 not look at it: all that it could do it does by messages, and none may be let in.
 
-Caveat: the exchange takes no time here, and a peer knows how far a disk is with each message, not ten times a second.
+Caveat: the exchange takes no time here, and a peer learns how far a disk is when a message arrives, not as of when it left.
 """
 
 from __future__ import annotations
@@ -78,7 +78,10 @@ class Acquaintance:
         identity = theirs.local.introduction()
         if admitted:
             self.local.traffic_of(speaker.node).bytes_received += 1
-            self.local.remember(speaker.node, identity.life)
+            if self.local.met.get(speaker.node) != identity.life != NEVER:
+                self.local.remember(speaker.node, identity.life)
+                self._handler.on_met(speaker.node)
+                self._handler.on_housekeeping()
             return True
         verdict = self.local.judge_hello(theirs.local.hello(self._owner.node, Purpose.LINK))
         if not isinstance(verdict, HelloRefusal):

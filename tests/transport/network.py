@@ -130,8 +130,11 @@ class Node:
     def on_dropped(self, node: NodeId) -> None:
         self._event("dropped", node)
 
-    def on_met(self) -> None:
+    def on_met(self, node: NodeId) -> None:
         self.changed.set()
+
+    def on_housekeeping(self) -> None:
+        pass
 
     def on_copy(self, reason: str, by: NodeId, life: int) -> None:
         self.copies.append(reason)

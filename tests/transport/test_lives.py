@@ -80,6 +80,16 @@ async def test_copy_of_the_life_that_was_met_is_known_by_its_log(log: int, votes
         assert known == restored.network.connected(ONE) == (restored.copies == [])
 
 
+async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on_it() -> None:
+    """The peer knows it when it gets the next message, without waiting for a round of housekeeping."""
+    settings = replace(FAST, housekeeping_ms=60_000, idle_timeout_ms=180_000)
+    async with rig() as net:
+        one, two = await net.node(1, settings), await net.node(2, settings)
+        await meet(one, two)
+        two.durable = (500, 7)
+        await two.beat_until(1, lambda: one.met[TWO][1:] == (500, 7))
+
+
 async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -> None:
     """A clone that is as far as its original has forgotten nothing, and is one too many all the same. It ends itself."""
     settings = replace(FAST, idle_timeout_ms=200, housekeeping_ms=10, ping_interval_ms=20)

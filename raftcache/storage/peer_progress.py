@@ -1,0 +1,73 @@
+"""How far the disks of other nodes are known to be, in a file that is cheap enough to write for every acknowledgement.
+
+A node that counts a peer's acknowledgement must remember it over its own restart. Otherwise it would let in an older copy of the
+peer's data directory, which has forgotten what it acknowledged (`lives.py`).
+
+The file has one record of 64 bytes for each node: its id, its life, how far its log and its votes were durable, and a CRC32C.
+A record is overwritten in place and lies within one sector. It survives the end of the process once `write` has returned, and
+a power cut once `sync` has returned.
+
+Nothing here raises an error. An old record is still true, and a damaged or missing one is ignored: both only make this node
+know less, so it never accuses a healthy peer.
+"""
+
+import struct
+from contextlib import suppress
+
+from crc32c import crc32c
+
+from raftcache.ids import NodeId
+from raftcache.storage.disk import Disk, DiskFile
+from raftcache.storage.lives import Met
+
+PEER_PROGRESS = "peer-progress"
+
+_FIELDS = struct.Struct("<QQQQ28x")  # node, life, log position, saves of the votes
+_CRC = struct.Struct("<I")
+_RECORD_BYTES = _FIELDS.size + _CRC.size
+
+
+class PeerProgressFile:
+    """The open file of one data directory. Its name becomes durable with the next save of the address book beside it."""
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self.found: dict[NodeId, Met] = {}
+        """The sound records that the file held when it was opened."""
+        self._disk = disk
+        self._path = f"{directory}/{PEER_PROGRESS}"
+        self._offsets: dict[NodeId, int] = {}
+        self._file: DiskFile | None = None
+        content = b""
+        with suppress(OSError):
+            self._file = disk.open(self._path, create=True)
+            content = self._file.pread(self._file.size(), 0)
+        for offset in range(0, len(content), _RECORD_BYTES):
+            fields = content[offset : offset + _FIELDS.size]
+            if content[offset + _FIELDS.size : offset + _RECORD_BYTES] == _CRC.pack(crc32c(fields)):
+                node, life, log, votes = _FIELDS.unpack(fields)
+                self.found[node], self._offsets[node] = (life, log, votes), offset
+
+    def write(self, node: NodeId, met: Met) -> None:
+        """Writes the node's record to the page cache."""
+        if self._file is None:
+            return
+        if node not in self._offsets:
+            self._offsets[node] = max(self._offsets.values(), default=-_RECORD_BYTES) + _RECORD_BYTES
+        fields = _FIELDS.pack(node, *met)
+        with suppress(OSError):
+            self._file.pwrite(fields + _CRC.pack(crc32c(fields)), self._offsets[node])
+
+    def sync(self) -> None:
+        """Makes the written records durable. It uses a descriptor of its own, so it may run in a thread beside `close`."""
+        with suppress(OSError):
+            file = self._disk.open(self._path)
+            try:
+                file.fdatasync()
+            finally:
+                file.close()
+
+    def close(self) -> None:
+        """Closes the file; later writes do nothing."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
