@@ -43,7 +43,8 @@ def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
 
 def require_cluster(target: "Target") -> None:
     """Raises: `Failure` where nobody has said that there is a cluster, and there is none: why wait for one?"""
-    if target.found_by != GUESSED:
+    # A command that has added the nodes' own addresses has found its cluster already.
+    if target.found_by != GUESSED or len(target.endpoints) > 1:
         return
     (address,) = target.endpoints
     try:
