@@ -2,6 +2,7 @@
 
 Rules of this file:
 - every call of the service may be repeated (see `admin.proto`), so a node that does not answer costs a try and nothing else;
+- a node that answers may be cut off from the others. Its view of the cluster is used only if no endpoint has a wider one;
 - a `Failure` of the transport ends here: what leaves is a `RaftCacheError`, the node's own where it sent one;
 - the deadline is one for all tries together;
 - what is changed is the cluster that was looked at: a node of another one refuses.
@@ -12,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from google.protobuf.message import Message
 
@@ -33,9 +34,15 @@ if TYPE_CHECKING:
 ANSWER_SECONDS_MAX = 3.0
 """For one node to answer while there are others to ask: twice what it waits for nodes that are down itself."""
 
+CHOICE_SECONDS = 5.0
+"""For how long the endpoint with the widest view is relied on. A command that waits for longer compares the views again."""
+
 STARTING_SECONDS = 5.0
 """For nodes that were started just before the command, as scripts do, to answer. They take about one."""
 STARTING_PAUSE_SECONDS = 0.2
+
+_OF_ONE_NODE = frozenset({DeadlineExpired.reason, Unavailable.reason})
+"""Reasons for which a node that is cut off, removed or stopping refuses a change that another node may make."""
 
 Response = TypeVar("Response", bound=Message)
 Value = TypeVar("Value")
@@ -51,6 +58,8 @@ class AdminClient:
         self._cluster = str(cluster or "")
         """Which one is meant; empty until a node has said it."""
         self._clock = SystemClock()
+        self._chosen_until_ns = 0
+        """Until when the first of `_endpoints` counts as the one with the widest view."""
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
         self._transport = PlainTransport(Options(endpoints=target.endpoints, tls=target.tls))
 
@@ -79,14 +88,28 @@ class AdminClient:
             time.sleep(STARTING_PAUSE_SECONDS)
 
     def cluster(self) -> admin_pb2.GetClusterResponse:
-        """The whole cluster. Raises: `RaftCacheError`, `Failure` where no node answers."""
-        found = self._read("GetCluster", admin_pb2.GetClusterRequest(), admin_pb2.GetClusterResponse)
-        self._cluster = str(found.cluster)
-        return found
+        """The whole cluster, as the endpoint with the widest view sees it. That endpoint is asked first from then on.
+
+        The search ends at the first endpoint that reaches a majority of every shard.
+        Raises: `RaftCacheError`, `Failure` where no node answers.
+        """
+        request, response = admin_pb2.GetClusterRequest(), admin_pb2.GetClusterResponse
+        untried = list(self._endpoints)
+        widest = self._read("GetCluster", request, response)
+        self._cluster = str(widest.cluster)
+        for endpoint in untried[untried.index(self._endpoints[0]) + 1 :]:
+            if widest.failure_tolerance >= 0:
+                break
+            answer = self._ask(endpoint, "GetCluster", request, response, min(self.seconds_left, ANSWER_SECONDS_MAX))
+            if not isinstance(answer, CallFailure) and _width(answer) > _width(widest):
+                widest = answer
+                self._prefer(endpoint)
+        self._chosen_until_ns = self._clock.monotonic_ns() + int(CHOICE_SECONDS * NS_PER_SECOND)
+        return widest
 
     def locate(self, key: bytes) -> admin_pb2.LocateKeyResponse:
         """A key's slot and shard."""
-        return self._read("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
+        return self._read_copy("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
 
     def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
         """Makes a cluster of the first endpoint's node and others."""
@@ -114,11 +137,11 @@ class AdminClient:
 
     def ops(self, *, ended: bool) -> list[admin_pb2.Op]:
         """The open ops, or the history."""
-        return list(self._read("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops)
+        return list(self._read_copy("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops)
 
     def op(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
         """The op with this number or key, if there is one."""
-        return self._read("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
+        return self._read_copy("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
 
     def cancel_op(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
         """Stops an op."""
@@ -154,18 +177,20 @@ class AdminClient:
     def namespaces(self, name: str) -> list[admin_pb2.Namespace]:
         """One namespace, or all without a name."""
         request = admin_pb2.ListNamespacesRequest(name=name)
-        return list(self._read("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
+        return list(self._read_copy("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
 
     def look(self, name: str, request: Message, response: type[Response]) -> Response:
         """A call that changes nothing. It has the whole timeout to itself, and each node is asked once."""
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
-        return self._read(name, request, response)
+        return self._read_copy(name, request, response)
 
     def insist(self, name: str, request: Message, response: type[Response]) -> Response:
         """One of the many calls of a long command. It has the whole timeout to itself, and is repeated while that may help."""
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         while True:
             try:
+                if name == "GetCluster":
+                    return cast(Response, self.cluster())
                 return self._read(name, request, response)
             except Failure:
                 if self.seconds_left <= 2 * STARTING_PAUSE_SECONDS:
@@ -182,44 +207,48 @@ class AdminClient:
             seconds = self.seconds_left if last else min(self.seconds_left, ANSWER_SECONDS_MAX)
             answer = self._ask(endpoint, name, request, response, seconds)
             if not isinstance(answer, CallFailure):
-                self._endpoints.remove(endpoint)
-                self._endpoints.insert(0, endpoint)
+                self._prefer(endpoint)
                 return answer
             if not answer.again:
                 raise answer.error
             failed.append(answer)
         raise self._nobody(failed)
 
+    def _read_copy(self, name: str, request: Message, response: type[Response]) -> Response:
+        """`_read` for a call that a node answers from what it knows itself, also when it is cut off and that is out of date."""
+        if len(self._endpoints) > 1 and self._clock.monotonic_ns() >= self._chosen_until_ns:
+            self.cluster()
+        return self._read(name, request, response)
+
+    def _prefer(self, endpoint: str) -> None:
+        self._endpoints.remove(endpoint)
+        self._endpoints.insert(0, endpoint)
+
     def _change(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Asks the first node that can be reached; it may take as long as the whole deadline to answer.
+        """Asks one node after the other, until one makes the change or refuses it for a reason that holds on every node.
 
-        Commands look at the cluster before they change it, so the first endpoint is one that has just answered.
+        A node may take as long as the whole deadline to answer. Commands look at the cluster before they change it, so the first
+        endpoint is the one with the widest view. A node waits only some seconds for the catalog; then the next node is asked, or
+        the same one again, while there is time for a definite answer.
         """
-        failed: list[CallFailure] = []
-        for endpoint in self._endpoints:
-            answer = self._ask_patiently(endpoint, name, request, response)
-            if not isinstance(answer, CallFailure):
-                return answer
-            if answer.timed_out and not answer.definite:
-                raise OutcomeUnknown(
-                    f"{endpoint} has not answered within {self._target.timeout:g} s: the change may be under way"
-                ) from answer.error
-            if not (answer.unreachable and answer.definite):
-                raise answer.error
-            failed.append(answer)
-        raise self._nobody(failed)
-
-    def _ask_patiently(
-        self, endpoint: str, name: str, request: Message, response: type[Response]
-    ) -> Response | CallFailure:
-        """A node waits only some seconds for the catalog. It is asked again while there is time for its definite answer."""
         while True:
-            seconds = self.seconds_left
-            answer = self._ask(endpoint, name, request, response, seconds)
-            took = seconds - self.seconds_left
-            expired = isinstance(answer, CallFailure) and answer.reason == DeadlineExpired.reason
-            if not expired or self.seconds_left < took + ANSWER_SECONDS_MAX:
-                return answer
+            failed: list[CallFailure] = []
+            for endpoint in self._endpoints:
+                seconds = self.seconds_left
+                answer = self._ask(endpoint, name, request, response, seconds)
+                if not isinstance(answer, CallFailure):
+                    return answer
+                if answer.timed_out and not answer.definite:
+                    raise OutcomeUnknown(
+                        f"{endpoint} has not answered within {self._target.timeout:g} s: the change may be under way"
+                    ) from answer.error
+                took = seconds - self.seconds_left
+                elsewhere = answer.reason in _OF_ONE_NODE and self.seconds_left >= took + ANSWER_SECONDS_MAX
+                if not (answer.definite and (answer.unreachable or elsewhere)):
+                    raise answer.error
+                failed.append(answer)
+            if all(failure.reason != DeadlineExpired.reason for failure in failed):
+                raise next((each.error for each in failed if not each.unreachable), None) or self._nobody(failed)
             time.sleep(STARTING_PAUSE_SECONDS)
 
     def _ask(
@@ -242,3 +271,8 @@ class AdminClient:
             code=Exit.UNAVAILABLE,
             hint=f"the addresses come from {self._target.found_by}; are they those for clients, and is TLS as it should be?",
         )
+
+
+def _width(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
+    """Orders the views of several nodes: by whether every shard has a majority, then by nodes reached, then by epoch."""
+    return view.failure_tolerance >= 0, sum(node.alive for node in view.nodes), view.epoch

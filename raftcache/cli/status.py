@@ -39,6 +39,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
     if not watch:
         cluster = _ask(target)
         _show(cluster, output)
+        _note_unasked(cluster, target)
         if not cluster.healthy:
             sys.exit(Exit.UNHEALTHY)
         return
@@ -70,3 +71,15 @@ def _show(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
         write_json("status", status_document(cluster))
     else:
         click.echo(status_text(cluster))
+
+
+def _note_unasked(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:
+    """Warns that a majority may only seem lost, if the nodes that seem down were not asked themselves."""
+    unasked = [
+        node.client_address for node in cluster.nodes if not node.alive and node.client_address not in target.endpoints
+    ]
+    if cluster.failure_tolerance < 0 and unasked:
+        note(
+            "the node that answered may be cut off from a working majority; "
+            f"`raftcache status --endpoints {','.join(unasked)}` asks the nodes that it does not reach"
+        )

@@ -63,6 +63,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         self.error: RaftCacheError | None = None
         """Of every call but GetCluster."""
         self.cluster_error: RaftCacheError | None = None
+        self.op = admin_pb2.Op()
+        """The answer to GetOp."""
         self.held: threading.Event | None = None
         """If set: what every call but GetCluster waits for."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -137,3 +139,6 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
 
     def LocateKey(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.LocateKeyResponse(slot=2780, shard=1), self.error)
+
+    def GetOp(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: admin_pb2.GetOpResponse(op=self.op), self.error)
