@@ -24,7 +24,8 @@ def checks(host: Host, *, draining: bool) -> list[Check]:
     found.append(Check("caught_up", not behind, f"catching up: {behind}" if behind else ""))
     if being_refilled(engine.directory, host.node):
         found.append(Check("refilled", False, "its lost replicas are being rebuilt: see `raftcache ops list`"))
-    found.append(Check("disk", not engine.room.refusing, engine.room.refusing))
-    # Every node that holds such a shard says this. None is less ready for it: reads, deletes and other shards go on.
+    # Replicas hold the same data, so disks, memories and shards fill up on all nodes at once. A full node stays ready: it serves
+    # reads and the deletes that make room, and forwards writes to leaders that have room.
+    found.append(Check("disk", True, engine.room.refusing))
     found.append(Check("space", True, "; ".join(r.full for r in engine.replicas.values() if r.full)))
     return found

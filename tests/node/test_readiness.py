@@ -1,0 +1,45 @@
+"""Readiness of nodes whose disks or memories are full."""
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.kv.operations import Delete
+from raftcache.server.readiness import checks
+from tests.node.nodes import Node, Nodes
+
+
+def unmet(node: Node) -> list[str]:
+    """The names of the checks that make the node answer `/readyz` with 503."""
+    return [check.name for check in checks(node.host, draining=False) if not check.ok]
+
+
+@pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
+@pytest.mark.parametrize("resource", ["disk_free", "memory_free"])
+@pytest.mark.parametrize("share", [2, 100], ids=["below its reserve", "nearly used up"])
+def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) -> None:
+    """Replicas fill up together, and a load balancer without a ready node would pass on neither reads nor deletes."""
+    nodes = Nodes(3)
+    nodes.put(nodes.lead(), b"k")
+    reserve = nodes.settings.disk_free_bytes_min if resource == "disk_free" else nodes.settings.memory_reserve_bytes
+    for node in nodes:
+        setattr(node, resource, reserve // share)
+        if restarted:
+            node.stop()
+            node.start()
+    nodes.until(lambda: all(node.engine.room.refusing for node in nodes), "every node to be full")
+    leader = nodes.lead()
+    nodes.until(lambda: not any(unmet(node) for node in nodes), "every node to be ready")
+    assert isinstance(nodes.put(leader, b"more").result, StorageFull)
+    assert b"v" == nodes.get(leader, b"k").result.entry.value
+    assert any("is full" in check.detail for check in checks(leader.host, draining=False))
+
+
+def test_a_full_node_among_others_serves_every_request() -> None:
+    """It forwards to leaders that have room, so there is no reason to keep clients away from it."""
+    nodes = Nodes(3)
+    full = nodes.lead()
+    full.disk_free = nodes.settings.disk_free_bytes_min // 2
+    nodes.until(lambda: not full.leads() and not unmet(full), "it to hand over, and be ready")
+    nodes.lead()
+    assert nodes.put(full, b"k").result.succeeded
+    assert nodes.ask(full, Delete(b"k")).result.succeeded
