@@ -40,7 +40,9 @@ class NamespaceCatalog:
             if isinstance(outcome, RaftCacheError):
                 done(outcome)
                 return
-            host.relay.ask_leader(CATALOG_SHARD, _HURRY, b"", _ignore, host.clock.monotonic_ns() + ASK_TIMEOUT_NS)
+            # The directory that was just read may no longer list this node.
+            if not host.outside():
+                host.relay.ask_leader(CATALOG_SHARD, _HURRY, b"", _ignore, host.clock.monotonic_ns() + ASK_TIMEOUT_NS)
             done(None)
 
         host.relay.require_level()

@@ -5,11 +5,13 @@
 Rules of this file:
 - "now" is the revision of a linearizable read, however far the replica here lags. All watchers that wait share one read;
 - silence means that nothing happened. Where that is not known for an election timeout, watchers end as `Unavailable`;
+- an exception in a sink ends that sink's watcher, and nothing else;
 - a turn does a bounded amount of work for watchers, after the replies to requests have left.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, UnsupportedVersion
@@ -25,6 +27,7 @@ from raftcache.node.history import Histories
 from raftcache.node.history_exchange import HistoryExchange
 from raftcache.node.places import Places
 from raftcache.node.settings import MS
+from raftcache.node.supervised_sink import SupervisedSink
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.watcher import Cursor, Selection, Watcher, WatchSink
 
@@ -54,6 +57,7 @@ class Watches:
         self.too_slow = self.compacted = 0
         """Watchers that were ended for these reasons."""
         self._clock = surroundings.clock
+        self._observer = surroundings.observer
         self._patience_ns = surroundings.settings.patience_ns
         self._places = places
         self._agenda = agenda
@@ -88,6 +92,7 @@ class Watches:
         if position and start.namespace != selection.namespace:
             raise bad_position("comes from another namespace, or from a dropped one of this name")
         watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
+        watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
         for shard, ranges in slots.items():
             if shard in self._feeds and self._has_moved(self._feeds[shard]):
                 raise _moved(shard)
@@ -129,6 +134,16 @@ class Watches:
         position = watcher.position()
         watcher.cursors, watcher.paused = [], []
         watcher.sink.ended(error, position)
+
+    def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
+        """Reports the bug, and ends the watcher as soon as the step that called its sink is over."""
+        self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
+        self._begin(self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log")))
+
+    def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
+        for watcher in watchers:
+            self.end(watcher, error)
+            yield WATCHER_COST
 
     # --- To the confirmation ------------------------------------------------------------------------------------------
 
@@ -220,6 +235,9 @@ class Watches:
             self._begin(self._tend())
 
     def _tend(self) -> Iterator[int]:
+        if self._places.removed:
+            removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
+            yield from self._end_all(list(self.watchers), removed)
         listed = self._places.directory.namespaces
         if listed.epoch != self._namespaces_epoch:
             self._namespaces_epoch = listed.epoch

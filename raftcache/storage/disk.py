@@ -208,7 +208,7 @@ def exit_process(reason: str) -> NoReturn:
     """
     # Nobody may be reading that line, and the write then waits: the kernel ends the process all the same (SIGALRM).
     signal.alarm(1)
-    os.write(2, f"raftcache: fatal storage error, exiting: {reason}\n".encode())
+    os.write(2, f"raftcache: fatal error, exiting: {reason}\n".encode())
     os._exit(70)
 
 

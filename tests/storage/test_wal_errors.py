@@ -298,7 +298,7 @@ def test_the_production_handler_exits_with_70(
         exit_process("log: EIO")
     assert codes == [70]
     assert alarms == [1]
-    assert capfd.readouterr().err == "raftcache: fatal storage error, exiting: log: EIO\n"
+    assert capfd.readouterr().err == "raftcache: fatal error, exiting: log: EIO\n"
 
 
 def test_the_default_handler_is_the_production_one(tmp_path: Path) -> None:

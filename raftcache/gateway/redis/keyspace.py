@@ -88,12 +88,17 @@ class Keyspace:
             self._position = ""
             return
         front.loop.call_later(TEND_SECONDS, self._tend)
-        if self._open is None:
-            try:
-                watches = front.relay.running().watches
-                self._open = watches, watches.open(Selection(b"", None, everywhere=True), self, position=self._position)
-            except RaftCacheError as error:
-                self.ended(error, "")
+        if self._open is not None:
+            return
+        try:
+            watches = front.relay.running().watches
+        except Unavailable as removed:
+            self._disconnect_subscribers(removed)
+            return
+        try:
+            self._open = watches, watches.open(Selection(b"", None, everywhere=True), self, position=self._position)
+        except RaftCacheError as error:
+            self.ended(error, "")
 
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
@@ -107,7 +112,11 @@ class Keyspace:
 
     def changed(self, events: Events, position: str) -> None:
         front, letters = self._front, self.letters
-        unheard_of = front.relay.running().directory.namespaces.next_number
+        try:
+            unheard_of = front.databases.catalog.known().next_number
+        except Unavailable:
+            # This node was removed from the cluster. `_tend` disconnects the subscribers.
+            unheard_of = 0
         if self._ahead or any(change.namespace >= unheard_of for change in events.changes):
             self._ahead = True
             return
@@ -130,10 +139,12 @@ class Keyspace:
     def ended(self, error: RaftCacheError | None, position: str) -> None:
         self.progressed(position)
         self._open, self._ahead = None, False
-        if error is None or error.retryable:
-            return
+        if error is not None and not error.retryable:
+            self._disconnect_subscribers(error)
+
+    def _disconnect_subscribers(self, error: RaftCacheError) -> None:
         self._position = ""
-        for client in self._front.connected.values():
+        for client in list(self._front.connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):
                 self._front.clients.on_refused(client.connection.address, "", f"it has missed events: {error.message}")
                 self._front.channels.forget(client)
