@@ -294,6 +294,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
     )
     rows = [(node.name, *_addresses(node).values()) for node in cluster.nodes]
     nodes = table(("NODE", *_addresses(cluster.nodes[0])), rows)
+    endpoints = ",".join(node.client for node in cluster.nodes)
     others = [c.tag for c in dev_state.running_clusters() if c.tag != cluster.tag]
     lines = [
         f"raftcache {count} node{'s'[: count > 1]}, {cluster.shards} shard{'s'[: cluster.shards > 1]}, "
@@ -310,25 +311,32 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
         lines.append(f"    unset {' '.join(elsewhere)}      # set here, and not for this cluster")
     if others and cluster.tag != DEFAULT_TAG:
         # Left alone, commands find the only cluster there is, or the one without a tag of its own.
-        lines.append(f"    export RAFTCACHE_ENDPOINTS={','.join(node.client for node in cluster.nodes)}")
+        lines.append(f"    export RAFTCACHE_ENDPOINTS={endpoints}")
     tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
-    effect = "the others go on" if count > 2 else "without a majority the cluster waits"
     if redis := cluster.nodes[0].redis.get("redis"):
         lines.append(f"    redis-cli -u redis://{redis} incr visits      # its keys are in --namespace redis-0")
     lines += [
         "    raftcache put greeting hello",
         "    raftcache get greeting",
         "    raftcache status",
-        f"    raftcache dev kill 1{tag}      # kill -9: {effect}; `dev start 1{tag}` brings it back",
+        *_kill_suggestion(count, tag),
         "",
         "  From Python:",
         "    from raftcache import Client",
-        f'    with Client("{cluster.nodes[0].client}") as client:',
+        f'    with Client("{endpoints}") as client:',
         '        client.put("greeting", b"hello")',
         "",
         f"  To end it: {endings}",
     ]
     return "\n".join(lines)
+
+
+def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
+    """The lines that suggest killing a node. The cluster serves after the last of them, for the program that follows."""
+    kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
+    if nodes > 2:
+        return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
+    return [f"    {kill}      # kill -9: without a majority the cluster waits", f"    {start}     # brings it back"]
 
 
 # --- In the foreground --------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -434,3 +435,28 @@ def test_nodes_ignore_a_package_in_the_working_directory(shell: Shell, tmp_path:
     done = subprocess.run(command, capture_output=True, cwd=tmp_path, env=shell.environ, timeout=SECONDS, check=False)
     assert 0 == done.returncode, done.stderr.decode()
     shell("dev", "stop", "--tag", "clone")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_suggestions_work_in_the_order_shown(tmp_path: Path, count: int) -> None:
+    """Every command that `dev` prints, then its Python program, then the command that ends the cluster."""
+    shell = Shell(tmp_path)
+    environ = shell.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+    def execute(*command: str) -> str:
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=SECONDS, check=False)
+        assert 0 == done.returncode, f"{command[-1]}\n{done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    try:
+        banner = execute("bash", "-c", f"raftcache dev --detach --random-ports --shards 1 --nodes {count}")
+        commands, program = (
+            textwrap.dedent(banner.split(heading)[1].split("\n\n")[0]) for heading in ("Try it:\n", "From Python:\n")
+        )
+        assert "raftcache dev kill 1" in commands
+        execute("bash", "-ec", commands)
+        execute(sys.executable, "-c", program)
+        execute("bash", "-c", banner.split("To end it: ")[1].splitlines()[0])
+    finally:
+        shell("dev", "stop", "--all")
