@@ -149,12 +149,12 @@ def verify(location: str, name: str | None, output: str) -> None:
 def restore(location: str, name: str | None, rate: int, target: Target, output: str) -> None:
     """Restore a backup into a new cluster.
 
-    Create the cluster first, with any number of nodes and shards. It refuses clients until the restore is complete; after an
-    interruption run the same command again. NAME defaults to the newest complete backup. Leases and their keys, locks, sessions
-    and keys that have expired since are not restored.
+    Create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
+    refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
+    complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
 
     \b
-    raftcache init --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
+    raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
     """
     from raftcache.cli.backup_restore import restore_backup

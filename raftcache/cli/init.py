@@ -37,11 +37,18 @@ PICKED = (
 @click.argument("addresses", metavar="[PEER_ADDRESS]...", nargs=-1)
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: by nodes and cores]")
+@click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
 @target_options
 @output_option
 @click.pass_context
 def init(
-    ctx: click.Context, addresses: tuple[str, ...], peers: str | None, shards: int | None, target: Target, output: str
+    ctx: click.Context,
+    addresses: tuple[str, ...],
+    peers: str | None,
+    shards: int | None,
+    for_restore: bool,
+    target: Target,
+    output: str,
 ) -> None:
     """Create a cluster from fresh nodes.
 
@@ -76,7 +83,7 @@ def init(
     with reported(writes=True), AdminClient(one) as admin:
         existing = admin.when_started(lambda: _existing(admin, wanted))
         if existing is None or _may_be_unfinished(existing):
-            request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0)
+            request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
             try:
                 identity, existing = _make(admin, request), None
             except PreconditionFailed:  # Of a cluster that exists: it has changed since its init.
@@ -91,11 +98,15 @@ def init(
             found = sum(shard.shard != CATALOG_SHARD for shard in existing.shards)
             if shards not in (None, found):
                 note(f"the cluster has {found} shards, not {shards}; their number stays")
+            if for_restore and not any(op.kind == "restore" for op in existing.ops):
+                note("the cluster is open to clients; it takes a restore only while it holds no keys")
     made = existing is None
     if output == JSON:
         write_json("init", {"cluster": str(identity), "made": made})
     elif made:
         click.echo(f"made cluster {identity}{_size(cluster)}; `raftcache status` shows it")
+        if for_restore:
+            click.echo("It refuses clients until `raftcache backup restore` has ended.")
         if shards is None:
             click.echo(PICKED)
     else:

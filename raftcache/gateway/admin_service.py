@@ -124,7 +124,9 @@ class AdminService:
         return message
 
     async def _init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
-        cluster = await self._administration.init(list(request.peer_addresses), request.shards)
+        cluster = await self._administration.init(
+            list(request.peer_addresses), request.shards, for_restore=request.for_restore
+        )
         return admin_pb2.InitResponse(cluster=self._named(cluster))
 
     def _named(self, cluster: int) -> int:

@@ -74,9 +74,9 @@ class Administrator:
         self.ops = OpAdministrator(host, self.cluster)
         self.backups = BackupAdministrator(host)
 
-    async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
+    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
         """See `NewCluster.init`."""
-        return await NewCluster(self._host, self._questions).init(peer_addresses, shards)
+        return await NewCluster(self._host, self._questions).init(peer_addresses, shards, for_restore=for_restore)
 
     # --- Looking ------------------------------------------------------------------------------------------------------
 

@@ -2,10 +2,12 @@
 
 A restore goes through the log of a new cluster, so the numbers of nodes and shards do not matter. Its op keeps the stage:
 
-    begin ──► LOADING ──keys, keys, ...──► finish ──► LOADED ──each shard refuses more keys──► DONE
+    [init ──► AWAITED ──►] begin ──► LOADING ──keys, ...──► finish ──► LOADED ──each shard refuses more keys──► DONE
 
 Until DONE every step may be repeated, and clients are refused: they would miss keys, and get fencing tokens that are too low.
-So a cancelled restore leaves the cluster closed; to begin it again resumes it.
+So a cancelled restore leaves the cluster closed; to begin it again resumes it. Only a cancel at AWAITED opens the cluster.
+
+A cluster that is open takes a restore if it holds no keys and no leases. Its revisions do not matter: those of a restore are higher.
 """
 
 import json
@@ -14,11 +16,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError
+from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.feature_level import REPAIR
 from raftcache.ids import NodeId, ShardId
-from raftcache.kv.leases import FENCES
-from raftcache.kv.operations import Operation, Scan, ScanResult, WriteResult
+from raftcache.kv.leases import FENCES, LEASES
+from raftcache.kv.operations import CountKeys, IncrementResult, Operation, Scan, TransactionResult, WriteResult
 from raftcache.kv.operations.restore import Restore, SavedKey
 from raftcache.kv.restored import LOADING_REVISIONS, first_revision
 from raftcache.kv.slots import SHARD_WIDE, slot_of
@@ -29,9 +31,9 @@ from raftcache.node.directory import Directory
 from raftcache.node.host import Host
 from raftcache.node.kinds import KIND_COPY, KIND_READ_COPY, KIND_RELEASE_COPY
 from raftcache.node.op_filing import with_op
-from raftcache.node.ops import OPERATOR, Op, OpState
+from raftcache.node.ops import OPERATOR, OpState
 from raftcache.node.questions import Questions, outcome_of
-from raftcache.node.restoration import Restoration, Stage
+from raftcache.node.restoration import AWAITED, Restoration, Stage
 from raftcache.node.settings import MS
 
 REQUEST_TIMEOUT_NS: Final = 10_000 * MS
@@ -52,14 +54,14 @@ class BackupAdministrator:
 
         Returns the copy's id and its age in ms; the id is 0 until it is made. Raises: `PreconditionFailed` if this node cannot.
         """
-        if shard not in self._shards():
-            raise InvalidRequest(f"there is no shard {shard} with keys; `raftcache shard list` names them")
+        self._check_copy(backup, shard, node)
         index_min = (await self._read_nothing(shard)).index
         answer = await self._questions.ask(node, KIND_COPY, {"backup": backup, "shard": shard, "index_min": index_min})
         return answer["copy"], answer["age_ms"]
 
     async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes:
         """See `BackupCopy.read`. Raises: `PreconditionFailed` if the copy is gone or damaged."""
+        self._check_copy(backup, shard, node)
         payload = json.dumps({"backup": backup, "shard": shard, "copy": copy, "offset": offset}).encode()
         answer = await self._questions.ask_bytes(node, KIND_READ_COPY, payload, REQUEST_TIMEOUT_NS)
         if not answer.startswith(DATA):
@@ -68,20 +70,34 @@ class BackupAdministrator:
 
     async def release(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Frees the copy."""
+        self._check_copy(backup, shard, node)
         await self._questions.ask(node, KIND_RELEASE_COPY, {"backup": backup, "shard": shard})
+
+    def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
+        """Raises: `InvalidRequest` with the field that names no backup, shard or node; `Unavailable` outside a cluster."""
+        _check_backup(backup)
+        if shard not in self._shards():
+            raise InvalidRequest(
+                f"there is no shard {shard} with keys; `raftcache shard list` names them", metadata={"field": "shard"}
+            )
+        if node not in self._host.running().directory.nodes:
+            raise InvalidRequest(
+                f"there is no node {node}; `raftcache node list` names them", metadata={"field": "node"}
+            )
 
     # --- Restoring ----------------------------------------------------------------------------------------------------
 
     async def begin_restore(self, backup: int, *, revision: int, saved_ms: int) -> Restoration:
-        """Closes the cluster to clients; `revision` is the backup's highest. Raises: `PreconditionFailed` unless it is new."""
+        """Closes the cluster to clients; `revision` is the backup's highest. Raises: `PreconditionFailed` if it is in use."""
+        _check_backup(backup)
         directory = await self._update(lambda old: old)
         if directory.feature_level < REPAIR:
             raise PreconditionFailed(
                 f"a restore needs feature level {REPAIR}, and the cluster has {directory.feature_level}: "
                 "`raftcache upgrade` raises it once all nodes run this release"
             )
-        if _restore_op(directory) is None:
-            await self._check_new()
+        if directory.restore_op is None:
+            await self._check_empty(directory)
         now_ms = self._host.clock.wall_ms()
         begun = Restoration(backup, first_revision(saved=revision, saved_ms=saved_ms, now_ms=now_ms), Stage.LOADING)
         restoration = _restoration_of(await self._update(partial(_begun, begun, now_ms)), backup)
@@ -96,8 +112,13 @@ class BackupAdministrator:
         """Writes keys of a namespace; None: fences. Raises: `InvalidRequest`, `PreconditionFailed`, what a write raises."""
         engine = self._host.running()
         directory = engine.directory
-        op = _restore_op(directory)
-        if op is None or not op.open or (namespace is not None and namespace not in directory.namespaces.by_name):
+        op = directory.restore_op
+        if (
+            op is None
+            or not op.open
+            or op.goal == AWAITED
+            or (namespace is not None and namespace not in directory.namespaces.by_name)
+        ):
             directory = await self._update(lambda old: old)
         revision = _restoration_of(directory, backup).revision
         number = FENCES if namespace is None else directory.namespaces.named(namespace).number
@@ -119,11 +140,20 @@ class BackupAdministrator:
             await self._submit(shard, Restore(revision, []))
         await self._update(partial(_advanced, backup, Stage.DONE, self._host.clock.wall_ms()))
 
-    async def _check_new(self) -> None:
-        for shard in self._shards():
-            result = (await self._read_nothing(shard)).result
-            if not isinstance(result, ScanResult) or result.revision:
-                raise PreconditionFailed(f"clients have written to this cluster; nothing was changed. {_ONLY_NEW}")
+    async def _check_empty(self, directory: Directory) -> None:
+        """Raises: `PreconditionFailed` if the cluster holds keys or leases; `Unavailable` while namespaces are changing."""
+        contents = {each.number: f"keys in the namespace {name}" for name, each in directory.namespaces.by_name.items()}
+        for number, what in (contents | {LEASES: "leases or locks"}).items():
+            for shard in self._shards():
+                counts = (await self._submit(shard, CountKeys(number))).result
+                if not isinstance(counts, TransactionResult):
+                    raise Unavailable(f"shard {shard} does not know all namespaces yet; try again")
+                keys = counts.results[0]
+                if not isinstance(keys, IncrementResult) or keys.value:
+                    raise PreconditionFailed(
+                        f"this cluster holds {what}; nothing was changed. If clients came too early, stop them and delete "
+                        f"what they wrote. {_ONLY_NEW}"
+                    )
 
     # --- The cluster --------------------------------------------------------------------------------------------------
 
@@ -131,7 +161,7 @@ class BackupAdministrator:
         return [shard.shard for shard in self._host.running().directory.shards.values() if shard.ranges]
 
     async def _read_nothing(self, shard: ShardId) -> Reply:
-        """A linearizable read, for the index and the revision in its reply."""
+        """A linearizable read, for the index in its reply."""
         return await self._submit(shard, Scan(b"", b"\0", limit=1, bytes_max=1))
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:
@@ -146,16 +176,19 @@ class BackupAdministrator:
         return await outcome_of(partial(self._host.running().shared_directory.update, transform))
 
 
-_ONLY_NEW: Final = "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init`"
+_ONLY_NEW: Final = (
+    "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`"
+)
 
 
-def _restore_op(directory: Directory) -> Op | None:
-    return next((op for op in directory.ops.values() if isinstance(op.goal, Restoration)), None)
+def _check_backup(backup: int) -> None:
+    if not backup:
+        raise InvalidRequest("the number of the backup is missing", metadata={"field": "backup"})
 
 
 def _restoration_of(directory: Directory, backup: int) -> Restoration:
-    op = _restore_op(directory)
-    if op is None or not isinstance(op.goal, Restoration):
+    op = directory.restore_op
+    if op is None or not isinstance(op.goal, Restoration) or op.goal == AWAITED:
         raise PreconditionFailed("no restore has begun in this cluster")
     if op.goal.backup != backup:
         raise PreconditionFailed(f"this cluster has keys of another backup; nothing was changed. {_ONLY_NEW}")
@@ -167,16 +200,18 @@ def _restoration_of(directory: Directory, backup: int) -> Restoration:
 
 
 def _begun(restoration: Restoration, now_ms: int, directory: Directory) -> Directory:
-    op = _restore_op(directory)
+    op = directory.restore_op
     if op is None:
         directory = with_op(directory, restoration, OPERATOR, now_ms)
+    elif op.goal == AWAITED:
+        directory = directory.with_op(replace(op, goal=restoration, what=restoration.describe(directory.short_name)))
     elif op.state is OpState.CANCELLED:
         directory = directory.with_op(replace(op, state=OpState.QUEUED, ended_ms=0))
     return _advanced(restoration.backup, Stage.LOADING, now_ms, directory)
 
 
 def _advanced(backup: int, stage: Stage, now_ms: int, directory: Directory) -> Directory:
-    old, op = _restoration_of(directory, backup), _restore_op(directory)
+    old, op = _restoration_of(directory, backup), directory.restore_op
     if op is None or not op.open or old.stage > stage:
         return directory
     op = replace(op, goal=replace(old, stage=stage))

@@ -25,9 +25,9 @@ from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.cluster_changes import Change, ReplicaChange, decode_change, encode_change
 from raftcache.node.cluster_settings import ClusterSettings, changed_setting, encode_settings
 from raftcache.node.namespace_list import NamespaceList, decode_namespaces, first_namespaces
-from raftcache.node.ops import Op, decode_op, encode_op, with_ended
+from raftcache.node.ops import Op, OpState, decode_op, encode_op, with_ended
 from raftcache.node.placement import Site, spread
-from raftcache.node.restoration import Restoration, Stage
+from raftcache.node.restoration import AWAITED, Restoration
 
 DIRECTORY_KEY = b"directory"
 VOTERS_MAX = 7
@@ -143,9 +143,16 @@ class Directory:
     """By id: the open ones and the history. They share `next_change` with the changes of shards."""
 
     @property
+    def restore_op(self) -> Op | None:
+        """The op of this cluster's one restore, open or ended. One that was cancelled before a backup was named does not count."""
+        restores = (op for op in self.ops.values() if isinstance(op.goal, Restoration))
+        return next((op for op in restores if op.open or op.goal != AWAITED), None)
+
+    @property
     def restoring(self) -> bool:
         """Whether the cluster is closed to clients."""
-        return any(isinstance(op.goal, Restoration) and op.goal.stage is not Stage.DONE for op in self.ops.values())
+        op = self.restore_op
+        return op is not None and op.state is not OpState.DONE
 
     def open_ops(self) -> list[Op]:
         """The oldest first."""

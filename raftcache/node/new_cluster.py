@@ -20,7 +20,10 @@ from raftcache.node.first_state import session_limits
 from raftcache.node.host import Host
 from raftcache.node.identified import Identified
 from raftcache.node.kinds import KIND_IDENTIFY, KIND_INIT
+from raftcache.node.op_filing import with_op
+from raftcache.node.ops import OPERATOR
 from raftcache.node.questions import POLL_SECONDS, Questions, outcome_of
+from raftcache.node.restoration import AWAITED
 from raftcache.node.settings import MS
 
 INIT_TIMEOUT_NS = 20_000 * MS
@@ -47,9 +50,10 @@ class NewCluster:
         self._host = host
         self._questions = questions
 
-    async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
+    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
         """Makes one cluster of the nodes at `peer_addresses`, this one among them. 0 `shards`: see `pick_shards`.
 
+        With `for_restore` the cluster refuses clients until a backup is restored into it.
         It may be repeated: the plan is durable before another node hears of it, every member keeps a copy, and the same call to any
         of the nodes continues it. Repeated after the end, it returns the same cluster.
         Raises: `PreconditionFailed` where a node belongs to another cluster, `InvalidRequest`, `Unavailable`,
@@ -59,7 +63,7 @@ class NewCluster:
         if host.making is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         members = await self._first_members(peer_addresses)
-        plan = await self._plan_for(members, shards)
+        plan = await self._plan_for(members, shards, for_restore=for_restore)
         if host.making is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         host.making = plan.cluster
@@ -135,7 +139,7 @@ class NewCluster:
             members.setdefault(found.entry.node, found)
         return members
 
-    async def _plan_for(self, members: dict[NodeId, Identified], shards: int) -> Directory:
+    async def _plan_for(self, members: dict[NodeId, Identified], shards: int, *, for_restore: bool) -> Directory:
         """The plan that these nodes have begun to carry out, or else a new one, durable here.
 
         Raises: `PreconditionFailed` where a node belongs to another cluster than the one that is made of exactly these nodes.
@@ -155,8 +159,12 @@ class NewCluster:
                     "start it on an empty data directory, or leave it out"
                 )
         if plan is not None and set(plan.nodes) == set(members):
-            if shards in (0, len(plan.shards) - 1):
+            if shards in (0, len(plan.shards) - 1) and plan.restoring == for_restore:
                 return plan
+            if made and plan.restoring != for_restore:
+                raise PreconditionFailed(
+                    f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: ask for the same"
+                )
             if made:
                 raise PreconditionFailed(
                     f"an init of these nodes with {len(plan.shards) - 1} shards is under way: ask for as many"
@@ -172,6 +180,8 @@ class NewCluster:
         cluster = ClusterId(host.surroundings.random.getrandbits(62) + 1)
         shards = shards or pick_shards(list(members.values()))
         plan = first_directory(cluster, entries, shards, session_limits(host.surroundings.limits), feature_level=level)
+        if for_restore:
+            plan = with_op(plan, AWAITED, OPERATOR, host.clock.wall_ms())
         host.save_plan(plan)
         return plan
 

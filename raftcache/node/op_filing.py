@@ -226,7 +226,7 @@ def with_cancel(directory: Directory, op_id: int, now_ms: int, why: str = BY_AN_
     goal = op.goal
     # The shard's leader may have proposed the removal; shards may have left their restore.
     removing = isinstance(goal, Replicas) and goal.receiver is None and op.state is OpState.RUNNING
-    if removing or (isinstance(goal, Restoration) and goal.stage is not Stage.LOADING):
+    if removing or (isinstance(goal, Restoration) and goal.stage > Stage.LOADING):
         raise PreconditionFailed(f"op {op.id} ({op.what}) is in its last step, which cannot be taken back")
     if (
         isinstance(goal, Replicas)

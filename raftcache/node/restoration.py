@@ -8,14 +8,16 @@ from typing import Final
 from raftcache.ids import NodeId
 
 RESTORING: Final = (
-    "a backup is being restored, and clients are refused until it is complete; "
-    "if `raftcache backup restore` was interrupted, run it again"
+    "clients are refused until a backup is restored completely; "
+    "if `raftcache backup restore` has not begun or was interrupted, run it"
 )
 
 
 class Stage(IntEnum):
     """Values are part of the directory's format."""
 
+    AWAITED = 0
+    """`init` has made the cluster for a restore, and no backup is named yet."""
     LOADING = 1
     LOADED = 2
     DONE = 3
@@ -32,7 +34,11 @@ class Restoration:
     stage: Stage
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
-        return f"restore backup {self.backup}"
+        return "restore a backup" if self.stage is Stage.AWAITED else f"restore backup {self.backup}"
+
+
+AWAITED: Final = Restoration(0, 0, Stage.AWAITED)
+"""The goal with which a cluster that is made for a restore begins."""
 
 
 def decode_restoration(fields: dict[str, int]) -> Restoration:

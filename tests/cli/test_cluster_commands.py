@@ -249,6 +249,15 @@ def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
     assert [admin_pb2.InitRequest(peer_addresses=peers, shards=4)] * 2 == admin.changes
 
 
+def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: FakeAdmin) -> None:
+    """A cluster that exists already stays as it is."""
+    command = ("init", "--for-restore", "--endpoint", admin.address, "127.0.0.1:7401")
+    assert "is open to clients" in run(*command).stderr
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
+    assert "refuses clients until" in run(*command).stdout
+    assert [True] == [request.for_restore for request in admin.changes]
+
+
 def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     """It is a member though only the others were named: two nodes would stand no failure, three do."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")

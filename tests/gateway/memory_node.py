@@ -228,7 +228,7 @@ class MemoryAdministration:
         if self.error is not None:
             raise self.error
 
-    async def init(self, peer_addresses: list[str], shards: int) -> ClusterId:
+    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
         self._ask("init", peer_addresses, shards)
         return CLUSTER
 

@@ -93,7 +93,7 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
             rc.put("leased", b"", lease=lease)
             command(old, "backup", "save", tmp_path / "b")
         later, left = rc.put("job", b"after the backup").revision, rc.ttl("timed")
-    assert "clients have written" in command(old, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
+    assert "holds keys" in command(old, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
 
     with running(tmp_path / "new", nodes=1, shards=3) as new, client(new) as rc, client(new, "hot") as hot:
         command(new, "backup", "restore", tmp_path / "b")

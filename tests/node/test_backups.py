@@ -8,12 +8,13 @@ import pytest
 
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.feature_level import CACHE
-from raftcache.kv.operations import OpenSession, SessionStamp
+from raftcache.kv.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.kv.operations.restore import SavedKey
 from raftcache.kv.position import Position
 from raftcache.kv.restored import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node import backups
+from raftcache.node.namespace_list import NamespaceChange
 from raftcache.node.restoration import RESTORING
 from raftcache.storage import state
 from raftcache.storage.backup_copy import BackupCopy
@@ -158,7 +159,7 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: Nodes) -> None:
 def test_only_a_new_cluster_takes_a_restore(nodes: Nodes) -> None:
     """Not one with clients' keys, with another backup's, or with older nodes."""
     nodes.put(nodes.lead(), b"k")
-    with pytest.raises(PreconditionFailed, match="clients have written"):
+    with pytest.raises(PreconditionFailed, match="holds keys"):
         begin(nodes)
     begin(other := Nodes(1))
     with pytest.raises(PreconditionFailed, match="another backup"):
@@ -166,6 +167,79 @@ def test_only_a_new_cluster_takes_a_restore(nodes: Nodes) -> None:
     (old := Nodes(1, init=False)).init(1, feature_level=CACHE)
     with pytest.raises(PreconditionFailed, match="raftcache upgrade"):
         begin(old)
+
+
+def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: Nodes) -> None:
+    """A health check has written to the new cluster, and its keys have expired or were deleted."""
+    leader = nodes.lead()
+    watcher = Stream(leader).watch(prefix=b"k")
+    nodes.ask(leader, Put(b"health", b"1", ttl_ms=100))
+    nodes.put(leader, b"k", b"early")
+    early = nodes.ask(leader, Delete(b"k")).result.revision
+    nodes.tick(20)
+    restore(nodes, SavedKey(b"k", b"saved"))
+    entry = nodes.get(nodes.lead(), b"k").result.entry
+    assert (b"saved", True, True) == (entry.value, entry.mod_revision > early, nodes.level())
+    assert watcher.last.ended or b"saved" == watcher.events()[-1].entry.value, "the watcher has missed the restore"
+
+
+def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: Nodes) -> None:
+    """A cluster that only serves locks is in use too."""
+    leader = nodes.lead()
+    administer(nodes, leader.administration.namespaces.create("pages", NamespaceChange()))
+    nodes.tick(20)
+    number = leader.engine.directory.namespaces.named("pages").number
+    assert nodes.ask(leader, Put(b"k", b"v", namespace=number)).result.succeeded
+    with pytest.raises(PreconditionFailed, match="keys in the namespace pages"):
+        begin(nodes)
+    nodes.ask(leader, Delete(b"k", namespace=number))
+    nodes.ask(leader, GrantLease(b"k", 60_000))
+    with pytest.raises(PreconditionFailed, match="leases or locks"):
+        begin(nodes)
+
+
+@pytest.fixture
+def closed() -> Nodes:
+    """A cluster that was made for a restore."""
+    nodes = Nodes(3, init=False)
+    administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1, for_restore=True))
+    nodes.lead()
+    return nodes
+
+
+def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: Nodes) -> None:
+    """No node takes a write or reports a key as absent before the restore is complete, also after a power cut."""
+    for restarted in (False, True):
+        for node in closed if restarted else ():
+            node.crash()
+            node.start()
+        closed.lead()
+        for node in closed:
+            assert isinstance(closed.put(node, b"early").result, Unavailable)
+            assert isinstance(closed.get(node, b"k").result, Unavailable)
+    with pytest.raises(PreconditionFailed, match="no restore has begun"):
+        ask(closed, "finish_restore", backup=0)
+    restore(closed, SavedKey(b"k", b"saved"))
+    assert b"saved" == closed.get(closed.lead(), b"k").result.entry.value
+    assert [] == closed.lead().engine.directory.open_ops()
+
+
+def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: Nodes) -> None:
+    """It is then like any new cluster, and still takes a restore."""
+    (op,) = closed.lead().engine.directory.open_ops()
+    administer(closed, closed.lead().administration.ops.cancel(op.id))
+    closed.tick(3)
+    assert closed.get(closed.lead(), b"k").result.entry is None
+    restore(closed, SavedKey(b"k", b"saved"))
+    assert b"saved" == closed.get(closed.lead(), b"k").result.entry.value
+
+
+def test_init_for_a_restore_does_not_pass_off_an_open_cluster_as_closed() -> None:
+    """A repeated `init` continues the plan of the first one, and must ask for the same."""
+    nodes = Nodes(1, init=False)
+    administer(nodes, nodes[1].administration.init([nodes[1].address], 1))
+    with pytest.raises(PreconditionFailed, match="without --for-restore"):
+        administer(nodes, nodes[1].administration.init([nodes[1].address], 1, for_restore=True))
 
 
 def test_ttls_go_on_by_the_time_of_day(nodes: Nodes) -> None:

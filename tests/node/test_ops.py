@@ -328,7 +328,7 @@ def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> N
     administer(nodes, asked.ops.cancel(2))
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         administer(nodes, asked.backups.finish_restore(7))
-    assert "being restored" in nodes.get(nodes[FIRST], b"k").result.message
+    assert "until a backup is restored" in nodes.get(nodes[FIRST], b"k").result.message
     administer(nodes, restore(asked))
     assert (2, "done") == (ended(nodes).id, ended(nodes).state)
 

@@ -753,8 +753,11 @@ class InitRequest(_message.Message):
 
     PEER_ADDRESSES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    FOR_RESTORE_FIELD_NUMBER: _builtins.int
     shards: _builtins.int
     """How many shards the key space is cut into. 0: as many as suit the nodes and their cores."""
+    for_restore: _builtins.bool
+    """The cluster refuses clients from its start until a backup is restored into it, or that op is cancelled."""
     @_builtins.property
     def peer_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The peer addresses of all nodes, each once."""
@@ -764,10 +767,11 @@ class InitRequest(_message.Message):
         *,
         peer_addresses: _abc.Iterable[_builtins.str] | None = ...,
         shards: _builtins.int = ...,
+        for_restore: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer_addresses", b"peer_addresses", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_restore", b"for_restore", "peer_addresses", b"peer_addresses", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
