@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import resource
 import socket
+import sys
 import termios
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from benchmarks.usage import memory
+from raftcache.gateway.redis.connection import READ_AHEAD_BYTES_MAX
 from raftcache.wire.http2_frames import PREFACE
 from tests.edge.certificates import Authority
 from tests.redis_front.fronts import packed
@@ -44,6 +46,10 @@ def connect(cluster: Cluster) -> socket.socket:
 
 def until_the_end(connection: socket.socket) -> bytes:
     return b"".join(iter(lambda: connection.recv(1 << 20), b""))
+
+
+def unsent_bytes(connection: socket.socket) -> int:
+    return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 @pytest.fixture(scope="module")
@@ -90,12 +96,17 @@ def test_a_pipeline_is_sent_whole_before_a_reply_is_read(cluster: Cluster, count
 
 @pytest.mark.slow
 def test_commands_in_the_socket_of_a_client_that_has_gone_are_run(cluster: Cluster) -> None:
-    """The node has read only a part of them when the reset of the connection makes its next write fail."""
+    """The node has paused reading before the last command arrives, and its next write fails on the reset connection."""
     with connect(cluster) as connection:
-        connection.sendall(packed(*[[b"SET", b"gone", bytes(1000)], "INCR gone:count", "PING"] * 600))
-        wait_until(lambda: fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) == bytes(4), "all bytes to arrive")
+        connection.sendall(packed(*["INCR gone", "PING"] * 500))
+        connection.recv(1)
+        connection.sendall(packed([b"ECHO", bytes(READ_AHEAD_BYTES_MAX)]))
+        connection.recv(1 << 16)
+        wait_until(lambda: unsent_bytes(connection) == 0, "the padding to arrive")
+        connection.sendall(packed("SET gone last"))
+        wait_until(lambda: unsent_bytes(connection) == 0, "the last command to arrive")
     with client_at(port_of(cluster)) as other:
-        wait_until(lambda: other.get("gone:count") == b"600", "all commands to run")
+        wait_until(lambda: other.get("gone") == b"last", "all commands to run")
 
 
 @pytest.mark.long
