@@ -64,7 +64,7 @@ class Wire:
 
     def get_extra_info(self, name: str) -> object:
         tcp = SimpleNamespace(fileno=lambda: 9, setsockopt=lambda *_: None)
-        return {"peername": ("127.0.0.1", 50_000), "socket": tcp}.get(name)
+        return {"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7403), "socket": tcp}.get(name)
 
     def get_write_buffer_size(self) -> int:
         return 0

@@ -1,6 +1,7 @@
 """The same commands go to a real Redis and to the front; the replies must be the same bytes."""
 
 import random
+import re
 import shutil
 import socket
 import subprocess
@@ -52,7 +53,7 @@ def redis() -> Iterator[socket.socket]:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
-    """Alone a command takes its shortcut; in a pipeline or MULTI mostly its definition."""
+    """Alone a command takes its shortcut; in a pipeline or MULTI mostly its definition. Hits and misses count alike."""
     draw, wire = random.Random(protocol), Fronts(shards=2).connect()
 
     def both(*commands: object) -> tuple[bytes, bytes]:
@@ -72,6 +73,8 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups:
             commands = ["MULTI", *commands, draw.choice(["EXEC", "EXEC", "EXEC", "DISCARD"])]
         expected, actual = both(*commands)
         assert expected == actual, commands
+    expected, actual = both("INFO stats")
+    assert re.findall(rb"keyspace_(?:hits|misses):\d+", expected) == re.findall(rb"keyspace_\w+:\d+", actual)
 
 
 def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:

@@ -88,6 +88,10 @@ class Channels:
         if name.startswith(KEYSPACE_PREFIX):
             self.keyspace_subscriptions += change
 
+    def subscribed_count(self, kind: bytes) -> int:
+        """Returns how many channels or patterns of this kind have a subscriber on this node."""
+        return len(self._audiences[kind])
+
     def survey(self, question: bytes) -> bytes:
         """Takes a kind, a pattern and, instead of it, names; gives pairs of name and number of subscribers. All are packed."""
         kind, glob, *names = unpack(question)

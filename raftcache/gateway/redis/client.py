@@ -77,6 +77,7 @@ class Client:
         # By its commands.
         self.protocol: int = 2
         self.name: bytes = b""
+        self.last_command = "NULL"
         self.library: dict[bytes, bytes] = {}
         self.database = 0
         self.namespace: str = name_of(0)
@@ -148,7 +149,7 @@ class Client:
     def _checked(self, arguments: list[bytes], answer: Answer) -> Call:
         gateway, clients = self.front.gateway, self.front.clients
         command = self.table.find(arguments)
-        answer.method = command.method
+        answer.method, self.last_command = command.method, command.name
         if command.rewrite is not None:
             arguments = command.rewrite(self, arguments)
             command = self.table.find(arguments)
@@ -250,8 +251,8 @@ class Client:
         return data
 
     def _count(self, answers: list[Answer], replies: list[bytes], now_ns: int) -> None:
-        """Tells the metrics. Successes that are alike, as those of a pipeline are, take one call."""
-        on_ended = self.front.clients.on_ended
+        """Tells the metrics and INFO's counters. Successes that are alike, as those of a pipeline are, take one call."""
+        on_ended, stats = self.front.clients.on_ended, self.front.stats
         first, alike = answers[0], 0
         for at, reply in enumerate(replies):
             answer = answers[at]
@@ -259,12 +260,16 @@ class Client:
                 continue
             if is_error(reply):
                 on_ended(answer.method, _code(reply), now_ns - answer.begun_ns)
+                stats.count_calls(answer.method, 1, begun_ns=answer.begun_ns, now_ns=now_ns)
+                stats.count_error(answer.method, reply)
             elif answer.method == first.method and answer.begun_ns == first.begun_ns:
                 alike += 1
             else:
                 on_ended(answer.method, "OK", now_ns - answer.begun_ns)
+                stats.count_calls(answer.method, 1, begun_ns=answer.begun_ns, now_ns=now_ns)
         if alike:
             on_ended(first.method, "OK", now_ns - first.begun_ns, alike)
+            stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
 
 
 def _code(error: bytes) -> str:

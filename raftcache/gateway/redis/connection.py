@@ -48,6 +48,9 @@ class RedisConnection(asyncio.Protocol):
 
     def __init__(self, front: RedisFront, port: ClientPort, number: int) -> None:
         self.address = ""
+        self.local_address = ""
+        """The address that the client has connected to."""
+        self.descriptor = -1
         self.cluster = ""
         self.born_ns: int = port.clients.clock.monotonic_ns()
         self.active_ns = self.born_ns
@@ -85,6 +88,10 @@ class RedisConnection(asyncio.Protocol):
         """Whether replies can still reach the client."""
         return self._transport is not None
 
+    def unparsed_bytes(self) -> int:
+        """Returns the memory of what has been received and is no whole command yet, or waits for its turn."""
+        return self._parser.held_bytes()
+
     def buffered_bytes(self) -> int:
         """Written, and not yet taken by the socket."""
         return int(self._transport.get_write_buffer_size()) if self.is_open() else 0
@@ -95,7 +102,11 @@ class RedisConnection(asyncio.Protocol):
         peer, tcp = transport.get_extra_info("peername"), transport.get_extra_info("socket")
         if isinstance(peer, tuple):  # a socket that is gone has none
             self.address = format_address(peer[:2])
-        if not self._port.welcome(self, tcp.fileno()):
+        local, self.descriptor = transport.get_extra_info("sockname"), tcp.fileno()
+        if isinstance(local, tuple):
+            self.local_address = format_address(local[:2])
+        if not self._port.welcome(self, self.descriptor):
+            self._front.stats.rejected_connections += 1
             transport.abort()
             return
         self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
@@ -107,6 +118,7 @@ class RedisConnection(asyncio.Protocol):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
 
     def data_received(self, data: bytes) -> None:
+        self._front.stats.input_bytes += len(data)
         if not self._quitting:
             self._parser.feed(data)
             self.touch()
@@ -174,6 +186,7 @@ class RedisConnection(asyncio.Protocol):
             return
         if replies and not gone and not self._closed_ns:
             transport.write(replies)
+            self._front.stats.output_bytes += len(replies)
         if not starved and self._writable and client.is_ready():
             self.touch()
         reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
@@ -236,6 +249,7 @@ class RedisConnection(asyncio.Protocol):
             self._transport.write_eof()
 
     def refuse(self, error: RaftCacheError) -> None:
+        self._front.stats.rejected_connections += 1
         # Clients know it by these exact words. The log names the limit.
         self._quit_with(CommandError("ERR max number of clients reached"))
 
@@ -253,6 +267,7 @@ class RedisConnection(asyncio.Protocol):
         self.touch()
 
     def evict(self) -> None:
+        self._front.stats.evicted_clients += 1
         self._port.clients.on_refused(self.address, "", f"it holds {self.held} bytes of limits.in_flight_bytes_max")
         self.abort()
 

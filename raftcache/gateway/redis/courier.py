@@ -275,6 +275,7 @@ class Courier:
         assert work.operation is not None, "only shortcuts go to the node"
         if work.writes and not work.small_reply:
             self._note_reply(work, result_bytes(result))
+        self._front.stats.count_lookup(work.operation, result)
         self._succeed(work, [encode(work.shortcut.reply(work.operation, result), work.client.protocol)])
 
     def _note_reply(self, work: Work, size: int) -> None:
@@ -322,6 +323,8 @@ class Courier:
             work.in_doubt = False
             self._fail(work, refusal(outcome.refusal))
             return
+        self._front.stats.hits += outcome.hits
+        self._front.stats.misses += outcome.misses
         if outcome.messages:
             self._front.channels.publish_unawaited(outcome.messages)
         self._succeed(work, outcome.replies)

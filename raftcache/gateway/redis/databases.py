@@ -1,4 +1,4 @@
-"""Databases: SELECT, FLUSHDB, FLUSHALL, DBSIZE, and their sections of INFO.
+"""Databases: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
 
 Rules of this file:
 - database n is the namespace `redis-n`, created at its first use. So no Redis client evicts or flushes other clients' keys;
@@ -9,6 +9,7 @@ Rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +17,7 @@ from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown,
 from raftcache.gateway.redis.attempts import SILENCE_NS
 from raftcache.gateway.redis.courier import PAUSE_SECONDS
 from raftcache.gateway.redis.replies import SYNTAX, CommandError
-from raftcache.gateway.redis.rounds import Rounds, in_rounds, may_pass, shards_of
+from raftcache.gateway.redis.rounds import Questions, Rounds, in_rounds, may_pass, shards_of
 from raftcache.gateway.redis.table import Command, Later, integer
 from raftcache.gateway.scan import all_shards
 from raftcache.gateway.translation import failure_of
@@ -186,35 +187,39 @@ def _dbsize(client: Client, arguments: list[bytes]) -> object:
 
 
 def _count(client: Client) -> Rounds:
-    count = CountKeys(client.front.gateway.routes.namespace(client.namespace))
-    replies = yield [(shard, count) for shard in shards_of(client)]
-    return _totals(replies)[0]
+    counts = KeyCounts(client.front.gateway.routes.namespace(client.namespace))
+    replies = yield count_keys(client, counts.namespace)
+    counts.add(replies)
+    return counts.keys
 
 
-def describe(client: Client, sections: dict[str, dict[str, object]]) -> Rounds:
-    """Adds what the databases hold to the sections of INFO."""
-    keyspace: dict[str, object] = {}
-    used_bytes = 0
-    for database, namespace in list(client.front.databases.existing().items()):
-        replies = yield [(shard, CountKeys(namespace.number)) for shard in shards_of(client)]
-        keys, expiring, size = _totals(replies)
-        used_bytes += size
-        if keys:
-            keyspace[f"db{database}"] = f"keys={keys},expires={expiring},avg_ttl=0"
-    sections["Memory"] |= {"used_memory": used_bytes, "used_memory_human": f"{used_bytes / (1 << 20):.2f}M"}
-    sections["Keyspace"] = keyspace
-    return None
+def count_keys(client: Client, namespace: int) -> Questions:
+    """Returns the round that counts a namespace in the shards of the client's port. `KeyCounts.add` takes its replies."""
+    return [(shard, CountKeys(namespace)) for shard in shards_of(client)]
 
 
-def _totals(replies: list[Reply]) -> list[int]:
-    """Of the answers to `CountKeys`."""
-    totals = [0, 0, 0]
-    for reply in replies:
-        assert isinstance(reply.result, TransactionResult), f"a count was answered by {reply.result}"
-        for place, count in enumerate(reply.result.results):
-            assert isinstance(count, IncrementResult), f"{count} is no count"
-            totals[place] += count.value
-    return totals
+@dataclass(slots=True)
+class KeyCounts:
+    """What several shards together hold of a namespace, and how many of its keys they have ever removed by themselves."""
+
+    namespace: int
+    keys: int = 0
+    expiring: int = 0
+    used_bytes: int = 0
+    expired: int = 0
+    evicted: int = 0
+
+    def add(self, replies: list[Reply]) -> None:
+        """Adds the answers to `CountKeys`."""
+        for reply in replies:
+            assert isinstance(reply.result, TransactionResult), f"a count was answered by {reply.result}"
+            numbers = [each.value for each in reply.result.results if isinstance(each, IncrementResult)]
+            keys, expiring, used_bytes, expired, evicted = numbers
+            self.keys += keys
+            self.expiring += expiring
+            self.used_bytes += used_bytes
+            self.expired += expired
+            self.evicted += evicted
 
 
 COMMANDS: Final[list[Command]] = [

@@ -194,7 +194,7 @@ class Executor:
                 if job.expected and not self._stayed_absent(job):
                     # No change, and no mark: EXEC aborts.
                     view, replies = self._new_view(run), []
-                self._commit(run, view, encode_outcome(Outcome(replies, view.messages)))
+                self._commit(run, view, encode_outcome(Outcome(replies, view.messages, "", view.hits, view.misses)))
                 return
             named = [key for arguments in job.commands for key in self._table.find(arguments).keys(arguments)]
             run.unread = [key for key in dict.fromkeys(view.unread + named) if key not in run.read]

@@ -16,9 +16,11 @@ from raftcache.gateway.redis.connection import RedisConnection
 from raftcache.gateway.redis.courier import Courier
 from raftcache.gateway.redis.databases import Databases
 from raftcache.gateway.redis.executor import Executor
+from raftcache.gateway.redis.info import Info
 from raftcache.gateway.redis.interpreter import Interpreter
 from raftcache.gateway.redis.keyspace import Keyspace
 from raftcache.gateway.redis.scripts import Scripts
+from raftcache.gateway.redis.stats import Stats
 from raftcache.gateway.redis.table import Command, Table
 from raftcache.gateway.redis.topology import Topology
 from raftcache.node.namespace_catalog import NamespaceCatalog
@@ -65,6 +67,7 @@ class RedisFront:
         self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
         self.connected: dict[int, Client] = {}
+        self.stats: Stats = Stats()
         self.arrived = 0
         """Connections since the start."""
         self._scheduled = False
@@ -84,6 +87,7 @@ class RedisFront:
             *transactions.COMMANDS,
             *Scripts(gateway, relay, self._interpreter).commands(),
             *introspection.COMMANDS,
+            Info().command(),
             *pubsub.COMMANDS,
             *cluster.DISABLED,
         ]

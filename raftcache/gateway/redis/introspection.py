@@ -1,27 +1,16 @@
-"""The commands about the connection and the server: what clients send when they connect, and what tools ask.
+"""The commands about the connection and the server: what clients send when they connect, and what tools ask. INFO is in `info`."""
 
-Clients choose their commands by the version that they are told, so it is the one whose replies the tests compare.
-"""
-
-import os
-from collections.abc import Callable
 from fnmatch import fnmatchcase
-from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.channels import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.client import Client
-from raftcache.gateway.redis.databases import DATABASES, describe
+from raftcache.gateway.redis.databases import DATABASES
+from raftcache.gateway.redis.info import REDIS_VERSION
 from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text, verbatim
-from raftcache.gateway.redis.rounds import Errand
-from raftcache.gateway.redis.table import Command, Later, integer, wrong_arity
+from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
-from raftcache.version import VERSION
-
-REDIS_VERSION: Final = "7.0.15"
-INFO_PATIENCE_MS: Final = 500
-"""Clients send INFO to connect. Without leaders they get it after this time, without the counts of keys and bytes."""
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -126,6 +115,8 @@ def _describe(client: Client) -> str:
     fields = {
         "id": client.id,
         "addr": connection.address,
+        "laddr": connection.local_address,
+        "fd": connection.descriptor,
         "name": client.name.decode(),
         "age": (now_ns - connection.born_ns) // NS_PER_SECOND,
         "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
@@ -135,8 +126,20 @@ def _describe(client: Client) -> str:
         "psub": len(client.subscriptions.get(PATTERN, {})),
         "ssub": len(client.subscriptions.get(SHARDED, {})),
         "multi": len(transaction.queued) if transaction.open else -1,
+        "qbuf": connection.unparsed_bytes(),
+        "qbuf-free": 0,
+        "argv-mem": 0,
+        "multi-mem": transaction.held_bytes,
+        "rbs": 0,
+        "rbp": 0,
+        "obl": 0,
+        "oll": 0,
+        "omem": connection.buffered_bytes(),
         "tot-mem": connection.held,
+        "events": "rw" if connection.buffered_bytes() else "r",
+        "cmd": client.last_command,
         "user": "default",
+        "redir": -1,
         "resp": client.protocol,
         "lib-name": client.library.get(b"lib-name", b"").decode(),
         "lib-ver": client.library.get(b"lib-ver", b"").decode(),
@@ -157,47 +160,6 @@ def _list(client: Client, arguments: list[bytes]) -> object:
 
 
 # --- The server -------------------------------------------------------------------------------------------------------
-
-
-def _info(client: Client, arguments: list[bytes]) -> object:
-    front = client.front
-    bytes_max, policy = front.databases.limit_of(client.database)
-    sections: dict[str, dict[str, object]] = {
-        "Server": {
-            "redis_version": REDIS_VERSION,
-            "raftcache_version": VERSION,
-            "redis_mode": client.mode,
-            "arch_bits": 64,
-            "process_id": os.getpid(),
-            "uptime_in_seconds": (front.gateway.clock.monotonic_ns() - front.started_ns) // NS_PER_SECOND,
-        },
-        "Clients": {"connected_clients": len(front.connected), "maxclients": front.clients.limits.connections_max},
-        "Memory": {"maxmemory": bytes_max, "maxmemory_policy": policy},
-        "Persistence": {"loading": 0, "aof_enabled": 1},
-        "Stats": {"total_connections_received": front.arrived},
-        "Replication": {"role": "master", "connected_slaves": 0},
-        "Cluster": {"cluster_enabled": int(client.mode == "cluster")},
-    }
-    wanted = {text(argument).title() for argument in arguments[1:]}
-    if not wanted or wanted & {"All", "Default", "Everything"}:
-        wanted = set()
-    elif not wanted & {"Keyspace", "Memory"}:
-        return _shown(client, sections, wanted)
-
-    def answer(done: Callable[[object], None], failure: object) -> None:
-        done(failure if failure and wanted else _shown(client, sections, wanted))
-
-    count, patience_ms = partial(describe, client, sections), front.settings.deadline_ms if wanted else INFO_PATIENCE_MS
-    return Later(lambda done: Errand(client, count, partial(answer, done), patience_ms).attempt())
-
-
-def _shown(client: Client, sections: dict[str, dict[str, object]], wanted: set[str]) -> object:
-    shown = [
-        f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
-        for title, fields in sections.items()
-        if not wanted or title in wanted
-    ]
-    return verbatim("\r\n".join(shown), client.protocol)
 
 
 def _config_get(client: Client, arguments: list[bytes]) -> object:
@@ -275,7 +237,6 @@ COMMANDS: Final[list[Command]] = [
     Command("client|no-evict", 3, _OWN, serve=_no_evict),
     Command("client|info", 2, _OWN, serve=lambda client, _: verbatim(_describe(client), client.protocol)),
     Command("client|list", -2, _OWN, serve=_list),
-    Command("info", -1, _ANY_TIME, serve=_info),
     Command("config|get", -3, _OWN, serve=_config_get),
     Command(
         "time",

@@ -18,7 +18,7 @@ JOB_HEAD_BYTES: Final = 512
 """At least what a job, or its commit, takes without any command."""
 
 _HEAD: Final = struct.Struct("<IHIBQ?QQQ")
-_OUTCOME_HEAD: Final = struct.Struct("<I")
+_OUTCOME_HEAD: Final = struct.Struct("<III")
 
 
 @dataclass(slots=True)
@@ -49,19 +49,24 @@ class Outcome:
     """What scripts have published. The job's sender delivers it; see `Channels.publish`."""
     refusal: str = ""
     """If not empty, the text of an error reply: no attempt of the job has had an effect, and none will."""
+    hits: int = 0
+    """Keys that reading commands have found; `misses` are those that they have not."""
+    misses: int = 0
 
 
 def encode_outcome(outcome: Outcome) -> bytes:
     """Returns the answer to a job."""
-    head = _OUTCOME_HEAD.pack(len(outcome.replies)) + outcome.refusal.encode("utf-8", "surrogateescape")
+    head = _OUTCOME_HEAD.pack(len(outcome.replies), outcome.hits, outcome.misses)
+    head += outcome.refusal.encode("utf-8", "surrogateescape")
     return pack([head, *outcome.replies, *outcome.messages])
 
 
 def decode_outcome(data: bytes) -> Outcome:
     """The inverse of `encode_outcome`. Raises: `ValueError`, `struct.error`."""
     head, *parts = unpack(data)
-    (count,) = _OUTCOME_HEAD.unpack_from(head)
-    return Outcome(parts[:count], parts[count:], head[_OUTCOME_HEAD.size :].decode("utf-8", "surrogateescape"))
+    count, hits, misses = _OUTCOME_HEAD.unpack_from(head)
+    refusal = head[_OUTCOME_HEAD.size :].decode("utf-8", "surrogateescape")
+    return Outcome(parts[:count], parts[count:], refusal, hits, misses)
 
 
 def encode_job(job: Job, now_ns: int) -> bytes:

@@ -18,7 +18,7 @@ def _delete(view: View, arguments: list[bytes]) -> object:
 
 
 def _exists(view: View, arguments: list[bytes]) -> object:
-    return len([key for key in arguments[1:] if view.get(key) is not None])
+    return len([key for key in arguments[1:] if view.look_up(key) is not None])
 
 
 def _total(replies: list[bytes]) -> bytes:
@@ -26,7 +26,7 @@ def _total(replies: list[bytes]) -> bytes:
 
 
 def _type(view: View, arguments: list[bytes]) -> object:
-    return "none" if view.get(arguments[1]) is None else "string"
+    return "none" if view.look_up(arguments[1]) is None else "string"
 
 
 def _expire(view: View, arguments: list[bytes]) -> object:
@@ -61,7 +61,7 @@ def _expire_flags(words: list[bytes]) -> set[bytes]:
 
 
 def _ttl(view: View, arguments: list[bytes]) -> object:
-    name, item = arguments[0].upper(), view.get(arguments[1])
+    name, item = arguments[0].upper(), view.look_up(arguments[1])
     if item is None:
         return -2
     if not item.expiry.left_ms:
@@ -106,7 +106,7 @@ def _copy(view: View, arguments: list[bytes]) -> object:
         raise CommandError(SYNTAX)
     if arguments[1] == arguments[2]:
         raise CommandError("ERR source and destination objects are the same")
-    item = view.get(arguments[1])
+    item = view.look_up(arguments[1])
     if item is None or (not options and view.get(arguments[2]) is not None):
         return 0
     _put_copy(view, arguments[2], item)
@@ -123,7 +123,7 @@ def _memory_usage(view: View, arguments: list[bytes]) -> object:
 
 
 def _encoding(view: View, arguments: list[bytes]) -> object:
-    return None if view.get(arguments[2]) is None else b"raw"
+    return None if view.look_up(arguments[2]) is None else b"raw"
 
 
 COMMANDS: Final[list[Command]] = [

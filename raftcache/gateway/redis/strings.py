@@ -18,14 +18,14 @@ _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,
 
 
 def _get(view: View, arguments: list[bytes]) -> object:
-    return view.value(arguments[1])
+    return view.value(arguments[1], counted=True)
 
 
 def _set(view: View, arguments: list[bytes]) -> object:
     key = arguments[1]
     value, options = set_arguments(arguments)
     expiry = options.expiry(arguments[0], view.now_ms)
-    previous = view.value(key) if options.get or options.condition else None
+    previous = view.value(key, counted=options.get) if options.get or options.condition else None
     if options.condition == (b"XX" if previous is None else b"NX"):
         return previous if options.get else None
     view.put(key, value, expiry)
@@ -37,21 +37,21 @@ def _setnx(view: View, arguments: list[bytes]) -> object:
 
 
 def _getdel(view: View, arguments: list[bytes]) -> object:
-    value = view.value(arguments[1])
+    value = view.value(arguments[1], counted=True)
     view.delete(arguments[1])
     return value
 
 
 def _getex(view: View, arguments: list[bytes]) -> object:
     options = Options(arguments[2:], OF_GETEX)
-    value = view.value(arguments[1])
+    value = view.value(arguments[1], counted=True)
     if value is not None and options.timing and (expiry := options.expiry(arguments[0], view.now_ms)):
         view.retime(arguments[1], expiry)
     return value
 
 
 def _mget(view: View, arguments: list[bytes]) -> object:
-    return [view.value(key) for key in arguments[1:]]
+    return [view.value(key, counted=True) for key in arguments[1:]]
 
 
 def _mset(view: View, arguments: list[bytes]) -> object:
@@ -99,12 +99,12 @@ def _append(view: View, arguments: list[bytes]) -> object:
 
 
 def _strlen(view: View, arguments: list[bytes]) -> object:
-    return len(view.value(arguments[1]) or b"")
+    return len(view.value(arguments[1], counted=True) or b"")
 
 
 def _getrange(view: View, arguments: list[bytes]) -> object:
     first, last = integer(arguments[2]), integer(arguments[3])
-    value = view.value(arguments[1]) or b""
+    value = view.value(arguments[1], counted=True) or b""
     if last < first < 0:
         return b""
     # Two slices: compiled, one that ends before it begins raises `SystemError`.

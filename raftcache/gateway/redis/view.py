@@ -89,6 +89,9 @@ class View:
         """Of the last value that each key was given, and of `messages`."""
         self.messages: list[bytes] = []
         """To be published after the commit; see `Channels.publish`."""
+        self.hits = 0
+        """Calls of `look_up` that found their key; `misses` are the others."""
+        self.misses = 0
         self._read = read
         self._seen: dict[bytes, KeyEntry | None] = {}
         self._changed: dict[bytes, Item | None] = {}
@@ -130,9 +133,18 @@ class View:
         entry = self.stored(key)
         return None if entry is None else Item(entry.value, Expiry(TtlKind.KEEP, 0, entry.ttl_ms))
 
-    def value(self, key: bytes) -> bytes | None:
-        """Its value alone. Raises: `Unread`."""
+    def look_up(self, key: bytes) -> Item | None:
+        """Like `get`, for a command that Redis counts as a cache hit or miss. Raises: `Unread`."""
         item = self.get(key)
+        if item is None:
+            self.misses += 1
+        else:
+            self.hits += 1
+        return item
+
+    def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
+        """Its value alone; if `counted`, by `look_up`. Raises: `Unread`."""
+        item = self.look_up(key) if counted else self.get(key)
         return None if item is None else item.value
 
     def put(self, key: bytes, value: bytes, expiry: Expiry | None = None) -> None:

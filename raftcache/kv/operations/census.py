@@ -9,6 +9,7 @@ from raftcache.ids import Slot
 from raftcache.kv.fields import EXTENDED, FieldReader, FieldWriter
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.limits import KvLimits, check_namespace
+from raftcache.kv.namespaces import Activity
 from raftcache.kv.operations.operation import Operation
 from raftcache.kv.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.kv.slot_order import SlotOrder
@@ -50,13 +51,15 @@ class Census(Operation):
 
 @dataclass(slots=True)
 class CountKeys(Census):
-    """Result: `TransactionResult` of three `IncrementResult`s: the stored keys, those with a TTL, and the bytes of all."""
+    """Result: `TransactionResult` of five `IncrementResult`s: the stored keys, those with a TTL, the bytes of all, the keys that have ever
+    expired, and those that were ever evicted."""
 
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
         used = table.namespaces.usage(self.namespace)
-        counts = [used.keys, used.expiring, used.record_bytes]
+        activity = table.namespaces.activity.get(self.namespace) or Activity()
+        counts = [used.keys, used.expiring, used.record_bytes, activity.expirations, activity.evictions]
         return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
 
     def encode(self, writer: FieldWriter) -> None:
