@@ -2,7 +2,7 @@
 
 from raftcache import ids
 
-VERSION = "0.3.0"
+VERSION = "0.4.0.dev0"
 
 BUILD = "compiled" if ids.__file__.endswith(".so") else "interpreted"
 """Whether mypyc compiled the hot path, to which `ids` belongs. Both builds behave the same; the compiled one is faster."""

@@ -10,6 +10,7 @@ a time would take each other's processor, and what they show is what happens whe
 import fcntl
 import gc
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
+
+from tests.support.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
 settings.register_profile("long", settings.get_profile("default"), max_examples=5_000, derandomize=False)
@@ -54,6 +57,16 @@ def pytest_collection_finish() -> None:
     """Thousands of collected tests stay to the end. The garbage collector need not walk them again and again."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def next_level(monkeypatch: pytest.MonkeyPatch) -> int:
+    """Makes the server modules that are imported know one more feature level than this release has, and returns that level."""
+    for name, module in list(sys.modules.items()):
+        # A module that is imported during the test must not keep the made-up level, so the definition stays as it is.
+        if name.startswith("raftcache.") and name != "raftcache.feature_level" and "NEWEST" in vars(module):
+            monkeypatch.setattr(module, "NEWEST", NEXT_LEVEL)
+    return NEXT_LEVEL
 
 
 @pytest.fixture(scope="session")

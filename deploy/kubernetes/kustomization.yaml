@@ -9,4 +9,4 @@ images:
   # No registry has this image: build it with deploy/Dockerfile, push it, and name it here.
   - name: raftcache
     newName: registry.example.com/raftcache
-    newTag: 0.3.0
+    newTag: 0.4.0.dev0

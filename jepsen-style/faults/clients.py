@@ -89,8 +89,8 @@ class Gateway:
     """Of the proxy."""
     incarnation: int | None
     """Which life of the node answers what it can; None where it may have to ask another one."""
-    redis_address: str = ""
-    """Empty while the cluster's release has no Redis port."""
+    redis_address: str
+    """Of the proxy in front of its Redis port."""
 
 
 @dataclass(slots=True)
@@ -166,7 +166,7 @@ class Client:
     async def attempt_redis(self, wanted: Wanted, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
         """The same through redis-py."""
         reached = await self._reach()
-        if reached is None or not reached[0].redis_address:
+        if reached is None:
             return Outcome(None, "nobody was reached")
         gateway = reached[0]
         if gateway.name not in self._redis:

@@ -62,8 +62,6 @@ class Cluster:
         self.volume = volume
         """Where the nodes' data lie: "" is a directory (`disks.VOLUMES`)."""
         self.bug = bug
-        self.release = ""
-        """Of new nodes, and of the cluster until it is upgraded; empty: this tree."""
         self.network = Network(dice, tasks)
         self.nodes: list[Node] = []
         """The members; those that have left are not among them."""
@@ -79,7 +77,6 @@ class Cluster:
         """A node on an empty directory, not started, with links from and to all others."""
         self._numbers += 1
         node = Node(f"n{self._numbers}", self.root / f"n{self._numbers}", self.settings, bug=self.bug)
-        node.release = self.release
         if self.volume:
             node.volume = VOLUMES[self.volume](node.directory)
         await self.network.add_node(node.name, client_port=node.client_port, peer_port=node.peer_port)

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from faults.failpoints import Failpoints
 from raftcache.telemetry import logging
+from tests.support.releases import become_next_release
 
 if TYPE_CHECKING:
     from raftcache.node.engine import Engine
@@ -196,6 +197,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Starts a node with handles for faults.")
     parser.add_argument("--control", type=int, required=True, metavar="FD", help="a socket on which orders come")
     parser.add_argument("--bug", help="a deliberate bug of tests/simulation/zoo.py")
+    parser.add_argument("--next-release", action="store_true", help="run as the made-up next release")
     parser.add_argument(
         "--arm", action="append", default=[], metavar="POINT:PASSES", help="a failpoint, from the start"
     )
@@ -204,6 +206,8 @@ def main() -> None:
     )
     parser.add_argument("command", nargs=argparse.REMAINDER, help="-- serve ...")
     arguments = parser.parse_args()
+    if arguments.next_release:
+        become_next_release()
     handles = Handles()
     handles.set_routes(dict(each.split("=") for each in arguments.route))
     for each in arguments.arm:

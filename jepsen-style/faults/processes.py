@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from tests.support.ports import free_port
-from tests.support.releases import wheel
 
 START_SECONDS = 60.0
 ORDER_SECONDS = 6.0
@@ -69,8 +68,8 @@ class Node:
         self.directory = directory
         self.settings = dict(settings)
         self.bug = bug
-        self.release = ""
-        """Which one its next process runs; empty: this tree."""
+        self.upgraded = False
+        """Whether its next process runs the made-up next release (`tests/support/releases.py`)."""
         self.client_port, self.peer_port, self.admin_port = free_port(), free_port(), free_port()
         self.redis_port = free_port()
         self.volume: Volume | None = None
@@ -139,15 +138,12 @@ class Node:
             "log.format": "json",
         } | self.settings
         paths = [PACKAGE_ROOT, PROJECT_ROOT]
-        if self.release:
-            paths.insert(0, wheel(self.release))
-            # It has no Redis port, and refuses settings that it does not know.
-            settings = {name: value for name, value in settings.items() if "redis" not in name}
         ours, theirs = socket.socketpair()
         command = [sys.executable, "-P", "-m", "faults.launch", "--control", str(theirs.fileno())]
         command += [f"--arm={point}:{passes}" for point, passes in (arm or {}).items()]
         command += [f"--route={source}={target}" for source, target in self.routes.items()]
-        command += [f"--bug={self.bug}"] if self.bug and not self.release else []
+        command += [f"--bug={self.bug}"] if self.bug else []
+        command += ["--next-release"] if self.upgraded else []
         command += ["--", "serve", "--ready-file", str(self._ready_file)]
         command += [f"--set={key}={value}" for key, value in settings.items()]
         with self.log.open("ab") as log:

@@ -157,7 +157,6 @@ class Run:
 
     async def _started(self, cluster: Cluster) -> bool:
         nemesis = NEMESES.get(self.plan.nemesis)
-        cluster.release = nemesis.release if nemesis else ""
         try:
             await cluster.start()
             await cluster.set("read-leases", self.read_leases)
@@ -189,7 +188,7 @@ class Run:
                 node.name,
                 network.client_address(node.name),
                 node.starts if own else None,
-                "" if self._scene.cluster.release else network.client_address(node.name, REDIS_CLIENTS),
+                network.client_address(node.name, REDIS_CLIENTS),
             )
             for node in self._scene.nodes
             if node.listening or node.paused

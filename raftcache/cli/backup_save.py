@@ -21,7 +21,6 @@ from raftcache.cli.output import note
 from raftcache.cli.progress import Progress
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.feature_level import FIRST_RELEASES, REPAIR
 from raftcache.storage.backup_archive import Archive
 from raftcache.storage.backup_manifest import Manifest, Source
 from raftcache.storage.backup_stream import Block, blocks_of
@@ -35,12 +34,6 @@ def save_backup(archive: Archive, target: Target, *, resume: bool = False, bytes
     """Returns the complete manifest. Raises: `Failure`, `RaftCacheError`, `ArchiveError`."""
     with AdminClient(target) as admin:
         cluster = admin.cluster()
-    if all(node.feature_level < REPAIR for node in cluster.nodes):
-        raise Failure(
-            f"backups need nodes of release {FIRST_RELEASES[REPAIR]} or later",
-            code=Exit.PRECONDITION,
-            hint="`raftcache export` saves the keys of a namespace from older ones",
-        )
     if resume:
         manifest = archive.manifest()
     else:

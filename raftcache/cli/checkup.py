@@ -19,7 +19,6 @@ from raftcache.config.load import load, parse_assignment
 from raftcache.config.processes import seats
 from raftcache.config.settings import Listen
 from raftcache.errors import ConfigError, RaftCacheError
-from raftcache.feature_level import EVENT_COPIES
 from raftcache.telemetry.facts import Facts
 
 SETTLE_SECONDS = 2.0
@@ -48,8 +47,7 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[Examined], 
         name, asked_ms = name_of(cluster, node.node), SystemClock().wall_ms()
         answer = examine(admin, node)
         if answer.error:
-            verdict = WARNING if 0 < node.feature_level < EVENT_COPIES else FAILURE
-            silent.append(Result("cluster", verdict, f"not examined: {answer.error}", nodes=[name]))
+            silent.append(Result("cluster", FAILURE, f"not examined: {answer.error}", nodes=[name]))
         else:
             facts = Facts.decode(answer.facts)
             offset_ms = facts.wall_ms - SystemClock().wall_ms(), facts.wall_ms - asked_ms
@@ -61,8 +59,6 @@ def examine(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = False) 
     """The node's answer, or why there is none."""
     if not node.alive:
         return admin_pb2.ExamineNodeResponse(error="no answer")
-    if node.feature_level < EVENT_COPIES:
-        return admin_pb2.ExamineNodeResponse(error=f"release {node.version} is too old for it")
     try:
         request = admin_pb2.ExamineNodeRequest(node=node.node, metrics=metrics)
         return admin.look("ExamineNode", request, admin_pb2.ExamineNodeResponse)

@@ -5,7 +5,7 @@ Nodes are named by people and numbered by the cluster. Commands take both, and s
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.findings_view import finding_document, findings_of, findings_text
+from raftcache.cli.findings_view import finding_document, findings_text
 from raftcache.cli.op_view import op_document, ops_text
 from raftcache.cli.output import Document, table
 from raftcache.labels import LABELS
@@ -76,10 +76,8 @@ def status_text(cluster: Cluster) -> str:
     """The whole cluster."""
     tolerance = cluster.failure_tolerance
     health = "healthy" if cluster.healthy else "UNHEALTHY"
-    heading = f"cluster {cluster.cluster}: {health}; {_tolerance(tolerance)}"
-    if cluster.feature_level:
-        heading += f"; feature level {cluster.feature_level}"
-    changed = sorted(cluster.settings.items() - {("read-leases", "off")})  # nodes state no other default
+    heading = f"cluster {cluster.cluster}: {health}; {_tolerance(tolerance)}; feature level {cluster.feature_level}"
+    changed = sorted(cluster.settings.items())  # Nodes state only the settings that differ from their defaults.
     heading += "".join(f"; {name} {value}" for name, value in changed)
     shown = list(cluster.shards)
     rest = ""
@@ -129,7 +127,7 @@ def nodes_text(cluster: Cluster) -> str:
 
 
 def _version(node: admin_pb2.Node) -> str:
-    """The release, and the build if it is known: `0.1.1 (compiled)`."""
+    """The release, and the build if it is known: `0.4.0 (compiled)`."""
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
 
@@ -177,7 +175,7 @@ def status_document(cluster: Cluster) -> Document:
         "settings": dict(sorted(cluster.settings.items())),
         "problems": list(cluster.problems),
         "notices": list(cluster.notices),
-        "findings": [finding_document(finding) for finding in findings_of(cluster)],
+        "findings": [finding_document(finding) for finding in cluster.findings],
         "nodes": [node_document(node) for node in cluster.nodes],
         "shards": [shard_document(cluster, shard) for shard in cluster.shards],
         "ops": [op_document(op) for op in cluster.ops],

@@ -11,7 +11,6 @@ from raftcache.cli.options import Target, seconds_of, target_options
 from raftcache.cli.output import JSON, Document, note, output_option, printable, write_json
 from raftcache.cli.times import timestamp
 from raftcache.clock import SystemClock
-from raftcache.errors import UnsupportedVersion
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
 from raftcache.telemetry.journal import KEPT
 
@@ -103,10 +102,7 @@ def _ask(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.L
     from raftcache.cli.failures import reported
 
     with reported(writes=False), AdminClient(target) as admin:
-        try:
-            return admin.look("ListEvents", request, admin_pb2.ListEventsResponse)
-        except UnsupportedVersion:
-            raise Failure("this node's release keeps no events", hint="ask a node of 0.3.0 or later") from None
+        return admin.look("ListEvents", request, admin_pb2.ListEventsResponse)
 
 
 def _show(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:

@@ -8,22 +8,13 @@ from raftcache.cli.times import age, timestamp
 from raftcache.clock import SystemClock
 
 
-def findings_of(cluster: admin_pb2.GetClusterResponse) -> list[admin_pb2.Finding]:
-    """Nodes before 0.3.0 tell only the texts."""
-    return list(cluster.findings) or [
-        admin_pb2.Finding(severity=severity, text=text)
-        for severity, texts in (("problem", cluster.problems), ("notice", cluster.notices))
-        for text in texts
-    ]
-
-
 def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
     """A paragraph of problems and one of notices, if there are any."""
     paragraphs = []
     for heading, severity in (("problems:", "problem"), ("soon:", "notice")):
         # One entry for what many shards have in common: a full disk is the trouble of all that it holds.
         alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
-        for finding in findings_of(cluster):
+        for finding in cluster.findings:
             if finding.severity == severity:
                 trouble = re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
                 alike.setdefault((finding.node, trouble), []).append(finding)

@@ -4,23 +4,16 @@ The cluster writes the change down and the shard's leader carries it out; `--wai
 cluster alone: here a change is only named, and what became of it read back.
 """
 
-import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.ops import Filing, filing_options, waiting
-from raftcache.cli.options import Target
-from raftcache.cli.output import note
-from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.cli.ops import Filing, filing_options
 
 if TYPE_CHECKING:
-    from raftcache.admin.v1 import admin_pb2
+    pass
 
-POLL_SECONDS = 0.25
-TELL_SECONDS = 5.0
 """How often a wait says again what it waits for."""
 CALL_SECONDS = 10.0
 """For one question to the cluster while the whole may take minutes."""
@@ -118,57 +111,4 @@ def _change(action: str, shard: int, node: str, to: str | None, filing: Filing) 
         if to is not None:
             request.target_node = find_node(cluster, to).node
         filed = admin.change_replicas(request)
-    if filing.waits and not filed.op:
-        # A cluster below feature level 3 has no ops.
-        _wait(call, request, waiting(filing.target).timeout)
     filing.tell("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])
-
-
-def _wait(call: Target, request: "admin_pb2.ChangeReplicasRequest", seconds: float) -> None:
-    """Until the change is carried out. Raises: `Failure` where time is up, or the shard is not as it should be then."""
-    from raftcache.cli.admin import AdminClient
-    from raftcache.cli.cluster_view import find_shard
-
-    clock = SystemClock()
-    give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
-    told, told_ns = "", 0
-    while True:
-        try:
-            with AdminClient(call) as admin:
-                found = find_shard(admin.cluster(), request.shard)
-        except Failure as failure:
-            if failure.code != Exit.UNAVAILABLE:
-                raise
-            waits_for = failure.message
-        else:
-            if not found.change:
-                break
-            waits_for = found.change
-        now_ns = clock.monotonic_ns()
-        if now_ns > give_up_ns:
-            raise Failure(
-                f"shard {request.shard} is not done after {seconds:g} s: {waits_for}",
-                code=Exit.UNAVAILABLE,
-                hint="the cluster goes on with it; `raftcache status --watch` shows it",
-            )
-        if waits_for != told or now_ns - told_ns > TELL_SECONDS * NS_PER_SECOND:
-            note(f"shard {request.shard}: {waits_for}")
-            told, told_ns = waits_for, now_ns
-        time.sleep(POLL_SECONDS)
-    if not _as_asked(found, request):
-        raise Failure(
-            f"shard {request.shard} has no change under way any more, and is not as asked",
-            hint="somebody else has changed it meanwhile; `raftcache shard list` shows it",
-        )
-
-
-def _as_asked(shard: "admin_pb2.Shard", request: "admin_pb2.ChangeReplicasRequest") -> bool:
-    from raftcache.admin.v1 import admin_pb2
-
-    voters = {replica.node for replica in shard.replicas if replica.membership == "voter"}
-    holders = {replica.node for replica in shard.replicas}
-    if request.action == admin_pb2.REPLICA_ACTION_REMOVE:
-        return request.node not in holders
-    if request.action == admin_pb2.REPLICA_ACTION_MOVE:
-        return request.target_node in voters and request.node not in holders
-    return request.node in voters

@@ -3,7 +3,7 @@
     Wait ──► Restart(first host) ──► Wait ──► Restart(next host) ──► ... ──► Wait ──► Finish
 
 Rules of this file:
-- it needs only what `GetCluster` has said since 0.1.0, because an upgrade begins among older nodes;
+- it needs only the response of `GetCluster`, which nodes of both releases give during an upgrade;
 - a host keeps its turn until it has restarted: two hosts are never told to stop;
 - the whole cluster is judged before each host, not only the host before it;
 - a replica has caught up when its *leader* knows that it holds what was committed one look ago. That needs no threshold, and comes
@@ -77,32 +77,19 @@ class Rotation:
         self._turn = host
         return Restart(host) if host else Finish()
 
-    def on_command_ended(self) -> None:
-        """The command that restarts a host has succeeded. That has to do for nodes that do not say when they started."""
-        in_turn = self.hosts()[self._turn]
-        for node in self.cluster.nodes:
-            if not self.release and node.node in in_turn and not self._started_ms.get(node.node):
-                self.done.add(node.node)
-                # The newest look is older than its restart. It must be seen twice, and hold what it missed meanwhile.
-                node.alive = False
-
     def _note_restarts(self) -> None:
-        in_turn = self.hosts().get(self._turn, set())
         for node in self.cluster.nodes:
             if not self.release:
-                if self._has_restarted(node, in_turn=node.node in in_turn):
+                if self._has_restarted(node):
                     self.done.add(node.node)
             elif node.version == self.release:
                 self.done.add(node.node)
             elif node.alive:
                 self.done.discard(node.node)
 
-    def _has_restarted(self, node: admin_pb2.Node, *, in_turn: bool) -> bool:
+    def _has_restarted(self, node: admin_pb2.Node) -> bool:
         first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
-        if first_ms:
-            return node.started_ms not in (0, first_ms)
-        # Releases before 0.3.0 do not say when they started.
-        return in_turn and not node.alive
+        return node.started_ms not in (0, first_ms)
 
     def _obstacles(self, before: Cluster, host: str) -> Iterator[str]:
         """Why `host` may not stop now; without a host, why the pass is not over."""

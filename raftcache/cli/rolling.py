@@ -2,7 +2,7 @@
 
 Rules of this file:
 - `roll_steps` decides;
-- from the feature level `ROLLS` on, a step is taken only after the cluster has recorded it. So a cancel stops this command, and a
+- a step is taken only after the cluster has recorded it. So a cancel stops this command, and a
   second one is refused;
 - nodes that do not answer are waited for: restarts are the point.
 """
@@ -24,7 +24,7 @@ from raftcache.cli.output import note
 from raftcache.cli.roll_steps import Finish, Restart, Rotation, Wait
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import FIRST_RELEASES, ROLLS
+from raftcache.feature_level import FIRST_RELEASES
 from raftcache.version import VERSION
 
 LOOK_SECONDS = 0.5
@@ -45,7 +45,7 @@ def release_for(cluster: Cluster, wanted: str | None) -> str:
     release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_numbers)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):
         raise Failure(f"{release!r} is no release", code=Exit.USAGE, hint=f"name one as in --to {VERSION}")
-    oldest = FIRST_RELEASES.get(cluster.feature_level or 1, VERSION)
+    oldest = FIRST_RELEASES.get(cluster.feature_level, VERSION)
     if is_older(release, than=oldest):
         raise Failure(
             f"release {release} cannot start at feature level {cluster.feature_level}, and the level never falls",
@@ -151,8 +151,6 @@ class Rolling:
         except PreconditionFailed as refusal:
             # A node has stopped since the last look.
             raise Failure(refusal.message) from refusal
-        if not self._op:
-            self._look()  # The new level may allow a record, for the history.
         self._record(outcome, admin_pb2.ROLL_STATE_FINISHED)
         return outcome
 
@@ -160,7 +158,7 @@ class Rolling:
         release = self._rotation.release
         if not release:
             return "all nodes have restarted"
-        if not (self._raises_level and self._rotation.cluster.feature_level):
+        if not self._raises_level:
             return f"all nodes run {release}; the feature level is unchanged"
         request = admin_pb2.RaiseFeatureLevelRequest(dry_run=dry_run)
         raised = self._admin.insist("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
@@ -168,8 +166,6 @@ class Rolling:
 
     def _record(self, words: str, state: "admin_pb2.RollState.ValueType" = admin_pb2.ROLL_STATE_RUNNING) -> None:
         rotation = self._rotation
-        if rotation.cluster.feature_level < ROLLS:
-            return
         request = admin_pb2.RecordRollRequest(
             runner=self._runner,
             release=rotation.release,
@@ -190,7 +186,6 @@ class Rolling:
                 hint=f"see that {host} runs; then the same command goes on from here",
             )
         self._commanded = host
-        self._rotation.on_command_ended()
 
     def _words(self, step: Wait | Restart) -> str:
         if isinstance(step, Wait):

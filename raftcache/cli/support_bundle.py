@@ -22,7 +22,7 @@ from raftcache.cli.op_view import op_document
 from raftcache.cli.times import timestamp
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
-from raftcache.telemetry.events import LIMIT_MAX, without_keys
+from raftcache.telemetry.events import LIMIT_MAX
 from raftcache.version import VERSION
 
 Files = Iterator[tuple[str, str]]
@@ -37,8 +37,6 @@ def default_path() -> Path:
 def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
     """Returns the missing parts, with reasons. Never replaces a file. Raises: `OSError`; `Failure` if no node answers."""
     cluster = admin.cluster()
-    # A node before 0.3.0 quotes damaged keys.
-    cluster.problems[:] = map(without_keys, list(cluster.problems))
     parts = {"status": _status(admin, cluster), "events": _events(admin), "ops": _ops(admin)}
     for node in cluster.nodes:
         folder = f"nodes/{re.sub('[^A-Za-z0-9-]', '_', node.name)}-{node.node}"

@@ -56,7 +56,7 @@ def upgrade(
     raftcache upgrade --dry-run
     raftcache upgrade
     raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
-    raftcache upgrade --to 0.2.0        go back
+    raftcache upgrade --to 0.4.0        go back
     """
     from raftcache.cli.roll_steps import Rotation
     from raftcache.cli.rolling import Rolling, first_look, is_older, release_for

@@ -18,7 +18,7 @@ from raftcache.client.options import check_consistency
 from raftcache.client.routes import NO_SHARD
 from raftcache.client.sessions import Ticket, WriteSession, WriteSessions
 from raftcache.client.steps import ClientCall, Flow, Pause, Step, Together, WaitFor
-from raftcache.errors import IdentityMismatch, NamespaceNotFound, Unavailable
+from raftcache.errors import IdentityMismatch, Unavailable
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 
 T = TypeVar("T")
@@ -175,13 +175,6 @@ def adopt(core: Core, course: Course, response: shard_map_pb2.ShardMapResponse) 
         routes.table_due = True
         none = Unavailable("the cluster has no shards yet: was it initialised, with `raftcache init`?")
         return CallFailure(none, definite=True, again=True)
-    if core.options.namespace and not response.has_namespaces:
-        # An older node would ignore the name, and use the default namespace.
-        routes.table_due = True
-        too_old = NamespaceNotFound(
-            "the cluster has no namespaces yet: upgrade its nodes, then run `raftcache upgrade`"
-        )
-        return CallFailure(too_old, definite=True, again=False)
     if not routes.cluster:
         failure = yield from _compare_endpoints(core, course, response)
         if failure is not None:

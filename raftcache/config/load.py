@@ -1,7 +1,7 @@
 """Where settings come from: command line over environment over file over default.
 
 Rules of this file:
-- nothing is ignored but `RETIRED`: an unknown section or key, a wrong type or a value out of range is a `ConfigError` that names the path,
+- nothing is ignored: an unknown section or key, a wrong type or a value out of range is a `ConfigError` that names the path,
   where the value was found, the value, and what is allowed; for an unknown name also the nearest known one;
 - each source yields `{(section, key): Found}`, so that there is one way to read a value, whatever its source: TOML gives
   numbers and flags, the environment and the command line give text;
@@ -35,10 +35,6 @@ from raftcache.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
 
-RETIRED = frozenset(
-    {("storage", "commit_commands_max"), ("storage", "commit_bytes_max"), ("storage", "commit_interval_ms")}
-)
-"""Settings of earlier releases that mean nothing any more. One file may serve nodes of both releases during an upgrade."""
 
 Value = str | int | float | bool
 
@@ -70,8 +66,6 @@ def load(
 
     values: dict[str, dict[str, Value]] = {}
     for (section, key), item in found.items():
-        if (section, key) in RETIRED:
-            continue
         setting = setting_of(_field(section, key))
         values.setdefault(section, {})[key] = _read(f"{section}.{key}", setting, item)
     config = Config(
@@ -194,7 +188,7 @@ def _require_section(section: str, *, where: str) -> None:
 
 def _require_key(section: str, key: str, *, where: str) -> None:
     known = list(section_fields(section))
-    if key in known or (section, key) in RETIRED:
+    if key in known:
         return
     path = f"{section}.{key}"
     hint = _in_its_section(key) or _near(key, known) or f"; there are {', '.join(known)}"

@@ -264,9 +264,7 @@ def _plain(single: Translation, message: bytes) -> Decoded | None:
 
 def _encoded(table: RoutingTable) -> bytes:
     addresses: dict[NodeId, str] = {node.node: node.client_address for node in table.nodes}
-    response = shard_map_pb2.ShardMapResponse(
-        epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node, has_namespaces=table.has_namespaces
-    )
+    response = shard_map_pb2.ShardMapResponse(epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node)
     for shard in table.shards:
         route = response.shards.add(
             shard=shard.shard,

@@ -136,7 +136,7 @@ class PutBatch:
 
     def _request(self, shard: ShardId, positions: Sequence[int], puts: PutMany) -> Request:
         stamp = self._puts.stamp(positions[0])
-        # `here_only` keeps stamped puts on this node: an older release would not understand them together.
+        # `here_only` keeps stamped puts on this node: they are forwarded one by one, each under its own stamp.
         return Request(
             Part(self, positions),
             puts,

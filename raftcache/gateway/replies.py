@@ -16,8 +16,6 @@ from raftcache.wire.grpc_wire import REPLY_BYTES_FIELD
 REPLY_BYTES_DEFAULT: Final = 4 << 20
 """What gRPC's libraries receive by default."""
 _FIELD: Final = REPLY_BYTES_FIELD.decode()
-_SAYS_NOTHING: Final = "raftcache-python/0.1.0"
-"""The Python client of this release receives messages of any size, and does not say so."""
 _NO_LIMIT: Final = 1 << 62
 
 
@@ -27,7 +25,7 @@ def reply_bytes_max(peer: Peer) -> int:
     asked = str(metadata.get(_FIELD, ""))
     if asked.isdecimal():
         return max(int(asked), REPLY_BYTES_DEFAULT)
-    return _NO_LIMIT if str(metadata.get("user-agent", "")).startswith(_SAYS_NOTHING) else REPLY_BYTES_DEFAULT
+    return REPLY_BYTES_DEFAULT
 
 
 def fitted(

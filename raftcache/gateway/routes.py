@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from raftcache.errors import Unavailable
-from raftcache.feature_level import CACHE
 from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
 from raftcache.kv.layout import DEFAULT_NAMESPACE
 from raftcache.node.directory import Directory
@@ -60,7 +59,6 @@ class RoutingTable:
     """In the order of their ids, without the catalog."""
     nodes: tuple[NodeRoute, ...] = ()
     """In the order of their ids."""
-    has_namespaces: bool = False
 
 
 class Routes(Protocol):
@@ -143,7 +141,6 @@ class DirectoryRoutes:
             self._this_node,
             shards,
             nodes,
-            directory.feature_level >= CACHE,
         )
 
     def owns_slots(self, shard: ShardId) -> bool:

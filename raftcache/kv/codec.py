@@ -1,6 +1,6 @@
 """Bytes of log entries, commands and operations: what stands in the log, and what nodes forward to each other.
 
-A batch is one log entry: a version, the shard's time, from version 2 on the time of day, and its commands one after the other. `fields.py` says how a
+A batch is one log entry: a version, the shard's time, the time of day, and its commands one after the other. `fields.py` says how a
 command or an operation stands in it.
 
 Rules of this file:
@@ -41,7 +41,6 @@ __all__ = [
 ]
 
 BATCH_VERSION = 2
-"""From the feature level `CACHE` on. Below it leaders write version 1."""
 OPERATION_VERSION = 1
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
@@ -50,7 +49,8 @@ COMMANDS_PER_BATCH_MAX = 1 << 20
 _BATCH: Final = Struct(">BQI")
 """Version, proposed_ms, count of commands."""
 _TIME_OF_DAY: Final = Struct(">QQ")
-"""In version 2: the earliest and the latest that it can be, by the wall clocks of the voters."""
+"""The earliest and the latest time of day that it can be, by the wall clocks of the voters."""
+_COMMANDS_AT: Final = _BATCH.size + _TIME_OF_DAY.size
 _PUT: Final = TAGS[Put]
 _PUT_MANY: Final = TAGS[PutMany]
 
@@ -73,7 +73,7 @@ class PutRun:
     stamp: SessionStamp
     """Of the first."""
     by_column: bool = False
-    """Whether they stand in the log by column under this one stamp, which needs the feature level `NUMBERED_PUTS`."""
+    """Whether they stand in the log by column under this one stamp."""
     ttl_ms: int = 0
     namespace: int = 0
     """Both of each; by column only."""
@@ -91,17 +91,15 @@ class PutRun:
         ]
 
 
-def run_of(puts: PutMany, first: SessionStamp, *, by_column: bool) -> PutRun:
+def run_of(puts: PutMany, first: SessionStamp) -> PutRun:
     """The puts under consecutive numbers of a session."""
-    if by_column or puts.ttl_ms or puts.namespace:
-        return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
-    return PutRun(puts.keys, puts.values, list(map(slot_of, puts.keys)), first)
+    return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
 
 def encode_batch(
-    commands: Sequence[Command | PutRun], *, proposed_ms: int, time_of_day: tuple[int, int] | None = None
+    commands: Sequence[Command | PutRun], *, proposed_ms: int, time_of_day: tuple[int, int] = (0, 0)
 ) -> bytes:
-    """The data of one log entry. About 1 us for each plain put. Without `time_of_day` it has version 1.
+    """The data of one log entry. About 1 us for each plain put. A `time_of_day` of zeros means unknown.
 
     Raises: `ValueError` where a number does not fit its field.
     """
@@ -142,10 +140,7 @@ def encode_batch(
             else:
                 write_operation(FieldWriter(parts, command.slot, stamp), operation)
         assert count <= COMMANDS_PER_BATCH_MAX, f"{count} commands, at most {COMMANDS_PER_BATCH_MAX}"
-        if time_of_day is None:
-            parts[0] = _BATCH.pack(1, proposed_ms, count)
-        else:
-            parts[0] = _BATCH.pack(BATCH_VERSION, proposed_ms, count) + _TIME_OF_DAY.pack(*time_of_day)
+        parts[0] = _BATCH.pack(BATCH_VERSION, proposed_ms, count) + _TIME_OF_DAY.pack(*time_of_day)
         return b"".join(parts)
     except struct_error as error:
         raise ValueError(f"a batch of {len(commands)} commands cannot be encoded: {error}") from error
@@ -165,14 +160,14 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     Raises: `MalformedBytes`, or `UnsupportedVersion` for a newer release's batch.
     """
     try:
-        if not 1 <= data[0] <= BATCH_VERSION:
+        if data[0] != BATCH_VERSION:
             raise _version_error("the batch", found=data[0], known=BATCH_VERSION)
         _, proposed_ms, count = _BATCH.unpack_from(data)
         if count > COMMANDS_PER_BATCH_MAX:
             raise MalformedBytes(f"the batch claims {count} commands, at most {COMMANDS_PER_BATCH_MAX}")
         if proposed_ms > INTEGER_MAX:
             raise MalformedBytes(f"its time, {proposed_ms} ms, leaves no room for a TTL")
-        at = _commands_at(data)
+        at = _COMMANDS_AT
         commands: list[Command | PutRun] = []
         run: PutRun | None = None
         before: Command | None = None
@@ -217,7 +212,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if type(operation) is PutMany and reader.found & NUMBERED and stamp_of_first is not None:
                     if reader.slot != SHARD_WIDE:
                         raise MalformedBytes(f"the puts before {reader.at} claim slot {reader.slot}")
-                    commands.append(run_of(operation, stamp_of_first, by_column=True))
+                    commands.append(run_of(operation, stamp_of_first))
                 else:
                     commands.append(Command(operation, reader.slot, stamp_of_first))
                 at = reader.at
@@ -238,8 +233,7 @@ def _begun(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
 
 def adds_data(data: bytes) -> bool:
     """Whether a command of an entry may add to the state. Mostly its first byte tells: a full disk asks again and again."""
-    at = _commands_at(data)
-    if len(data) > at and KINDS[data[at]].grows():
+    if len(data) > _COMMANDS_AT and KINDS[data[_COMMANDS_AT]].grows():
         return True
     return any(isinstance(command, PutRun) or command.operation.grows() for command in decode_batch(data)[1])
 
@@ -251,11 +245,7 @@ def shard_time_of(data: bytes) -> int:
 
 def time_of_day_of(data: bytes) -> tuple[int, int]:
     """The earliest and the latest time of day at which a well-formed entry was proposed; zeros where it does not say."""
-    return (0, 0) if data[0] == 1 else _TIME_OF_DAY.unpack_from(data, _BATCH.size)
-
-
-def _commands_at(data: bytes) -> int:
-    return _BATCH.size if data.startswith(b"\1") else _BATCH.size + _TIME_OF_DAY.size
+    return _TIME_OF_DAY.unpack_from(data, _BATCH.size)
 
 
 def encode_operation(operation: Operation) -> bytes:

@@ -135,9 +135,9 @@ class Machine:
             )
         self.applied_index = state.applied_index
         self.applied_term = state.applied_term
-        inventory = Inventory.load(records) or Inventory(0, count_usage(records))
+        inventory = Inventory.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
-        """The latest that it can have been at `clock_ms`; 0 below the feature level `CACHE`."""
+        """The latest that it can have been at `clock_ms`; 0 until an entry has told it."""
         ownership = Ownership.load(records)
         self.shard = ownership.shard
         self.epoch = ownership.epoch
@@ -198,6 +198,7 @@ class Machine:
         SessionLimits.of(limits or KvLimits()).store(records)
         Ownership(shard, epoch, ranges).store(records)
         StoredConfiguration(index, term, configuration).store(records)
+        Inventory(0, count_usage(records)).store(records)
         State(
             complete=True,
             applied_index=index,
@@ -313,7 +314,6 @@ class Machine:
         keys.clock_ms += passed_ms
         keys.time_of_day_ms, latest_ms = time_of_day_of(data)
         if latest_ms or self.time_of_day_ms:
-            # A leader that has not heard of the feature level yet tells none.
             self.time_of_day_ms = latest_ms or self.time_of_day_ms + passed_ms
         results: list[Result] = []
         self._apply_commands(commands, index, 0, results)
@@ -432,8 +432,7 @@ class Machine:
         if self._ownership_touched:
             Ownership(self.shard, self.epoch, self.ranges).store(records)
             self._ownership_touched = False
-        if self.time_of_day_ms:
-            Inventory(self.time_of_day_ms, self._keys.usage).store(records)
+        Inventory(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
         records.freeze()
         self._keys.hashes.begin_flush()

@@ -4,11 +4,11 @@
     M ownership       shard, epoch, slot ranges; written when they change
     M configuration   the group's members, opaque here; written when they change
     M sessions        the limits of sessions, which decide state; written once, at creation
-    M inventory       time of day, and what each namespace holds; at every flush from the feature level `CACHE` on
+    M inventory       time of day, and what each namespace holds; written at every flush
     M namespaces      their settings and this shard's shares (`namespaces.py`); at every flush once there are any
 
 Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
-`Machine.create` writes all but the last two.
+`Machine.create` writes all but the last.
 """
 
 from dataclasses import dataclass
@@ -216,7 +216,7 @@ class Usage:
 
 @dataclass(slots=True)
 class Inventory:
-    """`M inventory`. Older releases refuse a state that has it."""
+    """The record `M inventory`: the time of day, and what each namespace holds."""
 
     time_of_day_ms: int
     """The latest that it can have been at `State.clock_ms`; 0: no entry has told it yet."""
@@ -234,9 +234,7 @@ class Inventory:
         records.put(INVENTORY_KEY, seal(INVENTORY_KEY, self.encode()))
 
     @staticmethod
-    def load(records: Records) -> "Inventory | None":
-        if records.get(INVENTORY_KEY) is None:
-            return None
+    def load(records: Records) -> "Inventory":
         body = load_body(records, INVENTORY_KEY)
         try:
             usage = {row[0]: Usage(*row[1:]) for row in _USAGE.iter_unpack(body[_INVENTORY.size :])}

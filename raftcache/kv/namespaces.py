@@ -242,7 +242,7 @@ class Namespaces:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes nothing while there is nothing to tell: older releases refuse a state with this record."""
+        """Writes the record, unless the namespaces are still those of a new shard."""
         counted = [
             (number, of) for number, of in self.activity.items() if of.evictions or of.expirations or of.exhausted
         ]

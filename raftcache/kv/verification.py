@@ -106,7 +106,7 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
             f"{state.state_hash:032x} were stored"
         )
     inventory = Inventory.load(records)
-    if inventory is not None and inventory.usage != (usage := count_usage(records)):
+    if inventory.usage != (usage := count_usage(records)):
         found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")

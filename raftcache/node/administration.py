@@ -19,7 +19,7 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import NEWEST, OPS
+from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import slot_of
 from raftcache.node.api import ClusterInfo, Filed, ShardInfo
@@ -266,7 +266,7 @@ class Administrator:
             f"shard {shard}: {change.describe()}; failure tolerance {tolerance.before} now, {tolerance.after} after"
         )
         op = None
-        if directory.feature_level >= OPS and change.action != "cancel":
+        if change.action != "cancel":
             facts = Facts(self._host.clock.wall_ms(), {node.node for node in info.nodes if node.alive})
             op = (await self.ops.file_by(partial(_with_begun, goal, origin, facts), goal, origin, dry_run=dry_run)).op
         elif not dry_run:

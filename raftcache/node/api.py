@@ -236,7 +236,7 @@ class Filed:
 
     description: str
     op: Op | None = None
-    """None: a dry run, nothing to do, or a feature level without ops."""
+    """None after a dry run, or if there was nothing to do."""
 
 
 @dataclass(slots=True)

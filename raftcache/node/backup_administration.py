@@ -17,7 +17,6 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.feature_level import REPAIR
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.leases import FENCES, LEASES
 from raftcache.kv.operations import CountKeys, IncrementResult, Operation, Scan, TransactionResult, WriteResult
@@ -91,11 +90,6 @@ class BackupAdministrator:
         """Closes the cluster to clients; `revision` is the backup's highest. Raises: `PreconditionFailed` if it is in use."""
         _check_backup(backup)
         directory = await self._update(lambda old: old)
-        if directory.feature_level < REPAIR:
-            raise PreconditionFailed(
-                f"a restore needs feature level {REPAIR}, and the cluster has {directory.feature_level}: "
-                "`raftcache upgrade` raises it once all nodes run this release"
-            )
         if directory.restore_op is None:
             await self._check_empty(directory)
         now_ms = self._host.clock.wall_ms()

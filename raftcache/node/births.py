@@ -18,7 +18,6 @@ from dataclasses import replace
 from functools import partial
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.feature_level import GENERAL_CHANGES
 from raftcache.ids import SHARDS_MAX, NodeId, ReplicaId, ShardId
 from raftcache.node.cluster_changes import ShardBirth
 from raftcache.node.directory import VOTERS_MAX, Directory, DirectoryReplica, DirectoryShard, with_change
@@ -28,11 +27,9 @@ from raftcache.node.steps import Record, Step
 def with_new_shard(directory: Directory, shard: ShardId, nodes: list[NodeId]) -> Directory:
     """Begins the next shard with a replica on each of `nodes`; the first of them founds it. Asked again, it changes nothing.
 
-    Raises: `PreconditionFailed` below the feature level `GENERAL_CHANGES`, or where `shard` is not the next number (another shard was
+    Raises: `PreconditionFailed` where `shard` is not the next number (another shard was
     added meanwhile); `InvalidRequest` for too many shards or replicas, or a node that is named twice or not in the cluster.
     """
-    if directory.feature_level < GENERAL_CHANGES:
-        raise PreconditionFailed("shards can be added once all nodes run the new release: `raftcache upgrade`")
     if not 1 <= len(set(nodes)) == len(nodes) <= VOTERS_MAX or not set(nodes) <= directory.nodes.keys():
         raise InvalidRequest(f"a shard needs 1 to {VOTERS_MAX} different nodes of the cluster, not {nodes}")
     present = directory.shards.get(shard)

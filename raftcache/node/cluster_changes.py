@@ -6,8 +6,7 @@ Rules of this file:
 - a change says what is wanted, and never how far it is: that is read from the group's log and the directory each time, so
   a new leader goes on where the last one stood;
 - a shard has at most one change, and its leader carries it out (`Reconciler`);
-- ids are never used again. Below the feature level `GENERAL_CHANGES` the directory holds changes of replicas only, without
-  ids and as 0.1.0 wrote them.
+- ids are never used again.
 
 A new kind of change is a class here, a file like `membership.py` that begins it in the directory and decides its next
 step, and a line in `Reconciler._next_step`.
@@ -16,7 +15,6 @@ step, and a line in `Reconciler._next_step`.
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from raftcache.feature_level import GENERAL_CHANGES
 from raftcache.ids import NO_REPLICA, ReplicaId
 
 
@@ -31,7 +29,7 @@ class ReplicaChange:
     outgoing: ReplicaId = NO_REPLICA
     """Leaves the group (0 = none)."""
     id: int = 0
-    """That of its op (`ops`), which may have changes in many shards. 0: begun below `GENERAL_CHANGES`."""
+    """That of its op (`ops`), which may have changes in many shards."""
 
     @property
     def leaving(self) -> ReplicaId:
@@ -69,13 +67,9 @@ KINDS: dict[str, type[ReplicaChange] | type[ShardBirth]] = {"replicas": ReplicaC
 """By the names that stand in the directory."""
 
 
-def encode_change(change: Change, level: int) -> dict[str, Any]:
-    """As the directory keeps it at a feature level."""
+def encode_change(change: Change) -> dict[str, Any]:
+    """The JSON document in which the directory keeps the change."""
     document = asdict(change)
-    if level < GENERAL_CHANGES:
-        assert isinstance(change, ReplicaChange), f"{change} at feature level {level}"
-        del document["id"]
-        return document
     kind = next(name for name, kind in KINDS.items() if isinstance(change, kind))
     return {"kind": kind, **document}
 
@@ -83,4 +77,4 @@ def encode_change(change: Change, level: int) -> dict[str, Any]:
 def decode_change(document: dict[str, Any]) -> Change:
     """The inverse of `encode_change`. Raises: `KeyError`, `TypeError` for what is none."""
     fields = dict(document)
-    return KINDS[fields.pop("kind", "replicas")](**fields)
+    return KINDS[fields.pop("kind")](**fields)

@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftcache.config.quantities import TIB, format_duration, format_size, parse_duration, parse_size
-from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.feature_level import CLUSTER_SETTINGS, PLANNER
+from raftcache.errors import InvalidRequest
 
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
@@ -51,8 +50,6 @@ class _Setting:
     """`switch`, `ms`, `bytes`, `%`, or empty for a number."""
     least: int = 0
     most: int = 1
-    level: int = PLANNER
-    """The feature level from which the directory keeps it."""
 
     def text(self, value: int) -> str:
         if self.unit == "switch":
@@ -83,7 +80,7 @@ class _Setting:
 
 
 SETTINGS: Final = {
-    "read-leases": _Setting("read_leases", level=CLUSTER_SETTINGS),
+    "read-leases": _Setting("read_leases"),
     "heal": _Setting("heal"),
     "heal.after": _Setting("heal_after_ms", "ms", 1_000, YEAR_MS),
     "heal.limit": _Setting("heal_limit_percent", "%", 0, 100),
@@ -97,10 +94,10 @@ SETTINGS: Final = {
 DEFAULTS: Final = ClusterSettings()
 
 
-def changed_setting(settings: ClusterSettings, *, name: str, value: str, level: int) -> ClusterSettings:
-    """`name` and `value` are as operators write them: `heal.after`, `10m`. `level` is the cluster's feature level.
+def changed_setting(settings: ClusterSettings, *, name: str, value: str) -> ClusterSettings:
+    """`name` and `value` are as operators write them: `heal.after`, `10m`.
 
-    Raises: `InvalidRequest` for a setting or value that does not exist; `PreconditionFailed` below its feature level.
+    Raises: `InvalidRequest` for a setting or value that does not exist.
     """
     setting = SETTINGS.get(name)
     if setting is None:
@@ -108,11 +105,6 @@ def changed_setting(settings: ClusterSettings, *, name: str, value: str, level: 
             f"there is no setting {name!r}; there are: {', '.join(SETTINGS)}", metadata={"field": "name"}
         )
     parsed = setting.parse(name, value)
-    if level < setting.level:
-        raise PreconditionFailed(
-            f"{name} needs feature level {setting.level}, and the cluster has {level}: `raftcache upgrade` "
-            "raises it once all nodes run this release"
-        )
     return replace(settings, **{setting.field: parsed})
 
 
@@ -133,9 +125,9 @@ def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
 
 
 def _stated(settings: ClusterSettings) -> dict[str, _Setting]:
-    """Those that differ from their defaults, and the one that 0.2.0 always states. It can read no others."""
+    """The settings that differ from their defaults."""
     return {
         name: setting
         for name, setting in SETTINGS.items()
-        if setting.level == CLUSTER_SETTINGS or getattr(settings, setting.field) != getattr(DEFAULTS, setting.field)
+        if getattr(settings, setting.field) != getattr(DEFAULTS, setting.field)
     }

@@ -12,7 +12,7 @@ Rules of this file:
 - the leader is judged like every other replica, and may be the one that differs;
 - a replica that fetched a new state and differs again, without having agreed in between, stops: this is a defect of the release,
   and going on would spread it;
-- a node of 0.1.0 answers the question with an error, which counts as no answer.
+- an error in place of an answer counts as no answer.
 """
 
 import struct
@@ -21,14 +21,13 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import REPAIR
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.kv.machine import Machine
 from raftcache.node.answers import Respond
 from raftcache.node.checkpointing import Checkpointing
 from raftcache.node.differing_slots import DifferingSlots
 from raftcache.node.disk_room import starved
-from raftcache.node.kinds import KIND_COMPARE, KIND_COMPARE_TABLES, KIND_DIFFERS
+from raftcache.node.kinds import KIND_COMPARE, KIND_DIFFERS
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.places import Places
 from raftcache.node.replica import Replica
@@ -46,7 +45,7 @@ _QUESTION = struct.Struct("<QQQQ")
 _STATE = struct.Struct("<QQQQQ16s")
 """Index, revision, clock, records, sessions, hash."""
 _TABLES_BYTES: Final = 24
-"""Of `Machine.table_hashes`, which follow it from the feature level `REPAIR` on."""
+"""The size of `Machine.table_hashes`, which follow `_STATE` in an answer."""
 _PARTS: Final = {
     "revision": (8, 16),
     "clock": (16, 24),
@@ -110,8 +109,7 @@ class Comparison:
             return
         states: dict[ReplicaId, bytes] = {}
         missing = set(members)
-        tables = self._places.directory.feature_level >= REPAIR
-        kind, size = (KIND_COMPARE_TABLES, _STATE.size + _TABLES_BYTES) if tables else (KIND_COMPARE, _STATE.size)
+        size = _STATE.size + _TABLES_BYTES
 
         def answered(member: ReplicaId, answer: bytes | RaftCacheError) -> None:
             missing.discard(member)
@@ -125,11 +123,11 @@ class Comparison:
             node, on_reply = self._places.node_of(member), partial(answered, member)
             question = _QUESTION.pack(shard, member, index, self._right.get(member, 0))
             if member == replica.replica_id:
-                self.on_asked(self._places.node, question, on_reply, tables=tables)
+                self.on_asked(self._places.node, question, on_reply)
             elif node is None:
                 on_reply(b"")
             else:
-                self._surroundings.network.request(node, kind, question, on_reply, deadline_ns)
+                self._surroundings.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
 
     def _judge(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
         configuration = replica.raft.configuration
@@ -155,7 +153,7 @@ class Comparison:
             parts=parts,
         )
         deadline_ns = self._surroundings.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
-        if "records" in parts and self._places.directory.feature_level >= REPAIR:
+        if "records" in parts:
             self.slots.report(replica.shard, index, sorted(states), deadline_ns)
         # This replica last: the verdict may end its leadership.
         for member in sorted(differing, key=lambda member: member == replica.replica_id):
@@ -168,7 +166,7 @@ class Comparison:
 
     # --- Everybody's part ---------------------------------------------------------------------------------------------
 
-    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond, *, tables: bool = False) -> None:
+    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers with the replica's state at the named index, as soon as that is applied."""
         del from_node
         shard, replica_id, index, right = _QUESTION.unpack(payload)
@@ -182,13 +180,11 @@ class Comparison:
         if replica.machine.applied_index < index:
             # Not from within apply: the answer may end this replica.
             call_soon = self._surroundings.scheduler.call_soon
-            replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine, tables)))
+            replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine)))
         else:
-            respond(self._answer(replica.machine, tables))
+            respond(self._answer(replica.machine))
 
-    def _answer(self, machine: Machine, tables: bool) -> bytes:
-        if not tables:
-            return _state(machine)
+    def _answer(self, machine: Machine) -> bytes:
         self.slots.keep(machine)
         return _state(machine) + machine.table_hashes()
 

@@ -88,7 +88,6 @@ class Departures:
     def _has_left(self, replica_id: ReplicaId, report: dict[str, Any]) -> bool:
         replica = self._places.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
-        # 0.1.0 does not say at which index its configuration stands: wait until all of its log is committed.
-        needed = max(known, report.get("configured", report["last"]))
+        needed = max(known, report["configured"])
         members = {*report["voters"], *report["voters_outgoing"], *report["learners"]}
         return report["role"] == "leader" and report["commit"] >= needed and replica_id not in members

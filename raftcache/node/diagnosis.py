@@ -5,7 +5,6 @@ from dataclasses import asdict
 from typing import Any
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.feature_level import EVENT_COPIES
 from raftcache.ids import NodeId
 from raftcache.node.directory import Directory
 from raftcache.node.event_copies import keepers
@@ -46,7 +45,7 @@ class Diagnostician:
         """While all keepers are in reach, a hundred other nodes have nothing to add."""
         here = {self._host.node}
         others = set(keepers(directory)) - here
-        if directory.feature_level >= EVENT_COPIES and all(map(self._host.network.connected, others)):
+        if all(map(self._host.network.connected, others)):
             return others | here
         return set(directory.nodes) | here
 

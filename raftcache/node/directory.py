@@ -19,7 +19,7 @@ from itertools import pairwise
 from typing import Any
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE, CLUSTER_SETTINGS, GENERAL_CHANGES, NEWEST, OPS
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.cluster_changes import Change, ReplicaChange, decode_change, encode_change
@@ -58,7 +58,6 @@ class DirectoryNode:
     rack: str = ""
     host: str = ""
     state: NodeState = NodeState.ACTIVE
-    """Not kept below the feature level `OPS`, nor are the labels."""
 
     @property
     def site(self) -> Site:
@@ -129,12 +128,10 @@ class Directory:
     shards: dict[ShardId, DirectoryShard] = field(default_factory=dict)
     next_replica: int = 1
     next_change: int = 1
-    """Not kept below the feature level `GENERAL_CHANGES`, nor are the ids of changes."""
     session_limits: dict[str, int] = field(default_factory=dict)
     """`KvLimits`' limits of sessions, which decide state and so must be the same wherever a shard is created: those of
     the node that made the cluster."""
     settings: ClusterSettings = field(default_factory=ClusterSettings)
-    """Not kept below the feature level `CLUSTER_SETTINGS`."""
     feature_level: int = BASE
     """What all nodes of the cluster understand (`feature_level`). It is the document's format, so that an older release refuses
     to read it, and cannot write it back without what it does not know."""
@@ -197,19 +194,16 @@ class Directory:
         return table
 
     def encode(self) -> bytes:
-        level = self.feature_level
         document = {
-            "format": level,
+            "format": self.feature_level,
             "cluster": str(self.cluster),
             "next_replica": self.next_replica,
             "session_limits": self.session_limits,
-            "nodes": [encode_node(self.nodes[node], level) for node in sorted(self.nodes)],
-            "shards": [_encode_shard(self.shards[shard], level) for shard in sorted(self.shards)],
+            "nodes": [encode_node(self.nodes[node]) for node in sorted(self.nodes)],
+            "shards": [_encode_shard(self.shards[shard]) for shard in sorted(self.shards)],
+            "next_change": self.next_change,
+            "settings": encode_settings(self.settings),
         }
-        if level >= GENERAL_CHANGES:
-            document["next_change"] = self.next_change
-        if level >= CLUSTER_SETTINGS:
-            document["settings"] = encode_settings(self.settings)
         if self.namespaces.epoch:
             document["namespaces"] = self.namespaces.encode()
         if self.ops:
@@ -233,28 +227,27 @@ class Directory:
             nodes={node.node: node for node in nodes},
             shards={shard.shard: shard for shard in shards},
             next_replica=document["next_replica"],
-            next_change=document.get("next_change", 1),
+            next_change=document["next_change"],
             session_limits=document["session_limits"],
-            settings=ClusterSettings(**document.get("settings", {})),
+            settings=ClusterSettings(**document["settings"]),
             feature_level=level,
             namespaces=decode_namespaces(document.get("namespaces")),
             ops={entry["id"]: decode_op(entry) for entry in document.get("ops", ())},
         )
 
 
-def encode_node(node: DirectoryNode, level: int) -> dict[str, Any]:
-    """As the directory keeps it at a feature level."""
+def encode_node(node: DirectoryNode) -> dict[str, Any]:
+    """The JSON document in which the directory keeps the node."""
     entry = {
         "node": str(node.node),
         "name": node.name,
         "peer_address": node.peer_address,
         "client_address": node.client_address,
         "admin_address": node.admin_address,
+        **node.labels,
     }
-    if level >= OPS:
-        entry |= node.labels
-        if node.state is not NodeState.ACTIVE:
-            entry["state"] = node.state.value
+    if node.state is not NodeState.ACTIVE:
+        entry["state"] = node.state.value
     return entry
 
 
@@ -265,12 +258,12 @@ def decode_node(entry: dict[str, Any]) -> DirectoryNode:
     )
 
 
-def _encode_shard(shard: DirectoryShard, level: int) -> dict[str, Any]:
+def _encode_shard(shard: DirectoryShard) -> dict[str, Any]:
     return {
         "shard": shard.shard,
         "ranges": [list(pair) for pair in shard.ranges],
         "replicas": [asdict(replica) | {"node": str(replica.node)} for replica in shard.replicas],
-        "change": None if shard.change is None else encode_change(shard.change, level),
+        "change": None if shard.change is None else encode_change(shard.change),
     }
 
 
@@ -301,7 +294,7 @@ def first_directory(
     shards: int,
     session_limits: dict[str, int] | None = None,
     *,
-    feature_level: int = NEWEST,
+    feature_level: int = BASE,
 ) -> Directory:
     """The plan of `init`: the catalog and `shards` shards, each with up to three voters on different hosts.
 
@@ -352,9 +345,7 @@ def with_node(directory: Directory, node: DirectoryNode) -> Directory:
     its addresses are right in any case.
     """
     listed = directory.nodes.get(node.node)
-    if directory.feature_level < OPS:
-        node = replace(node, zone="", rack="", host="")
-    elif listed is not None:
+    if listed is not None:
         node = replace(node.labelled(listed.labels | node.labels), state=listed.state)
     if node.name in (other.name for other in directory.nodes.values() if other.node != node.node):
         if listed is None:
@@ -377,7 +368,7 @@ def with_feature_level(directory: Directory, level: int, *, promised: set[NodeId
 
 def with_setting(directory: Directory, name: str, value: str) -> Directory:
     """Changes one of `ClusterSettings`. Raises: as `changed_setting`."""
-    settings = changed_setting(directory.settings, name=name, value=value, level=directory.feature_level)
+    settings = changed_setting(directory.settings, name=name, value=value)
     return directory if settings == directory.settings else replace(directory, settings=settings)
 
 

@@ -6,7 +6,6 @@ The copy may be old: a decision that it alone supports must be harmless then.
 
 from collections.abc import Callable
 
-from raftcache.feature_level import DIRECTORY_PATCHES
 from raftcache.node import directory_patch
 from raftcache.node.directory import DIRECTORY_KEY, Directory
 from raftcache.node.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
@@ -58,8 +57,8 @@ class DirectoryCopy:
         return Directory.decode(data, epoch)
 
     def patch_between(self, old: Directory, new: Directory) -> bytes | None:
-        """None while nodes of the cluster may not know patches."""
-        return directory_patch.patch_between(old, new) if old.feature_level >= DIRECTORY_PATCHES else None
+        """See `directory_patch.patch_between`."""
+        return directory_patch.patch_between(old, new)
 
     def patched(self, old: Directory, patch: bytes, epoch: int) -> Directory:
         """See `directory_patch.patched`."""

@@ -40,7 +40,6 @@ from raftcache.node.eviction import Evictions
 from raftcache.node.expiry import Expiry
 from raftcache.node.kinds import (
     KIND_COMPARE,
-    KIND_COMPARE_TABLES,
     KIND_COPY,
     KIND_DIFFERS,
     KIND_ENTRIES,
@@ -193,7 +192,6 @@ class Engine:
             KIND_ENTRIES: at_once(self.limbo.on_entries_asked),
             KIND_RANKING: self.evictions.rankings.on_asked,
             KIND_COMPARE: self.comparison.on_asked,
-            KIND_COMPARE_TABLES: partial(self.comparison.on_asked, tables=True),
             KIND_SLOT_HASHES: at_once(self.comparison.slots.on_asked),
             KIND_HISTORY: self.watches.exchange.on_asked,
             KIND_WATCHED: at_once(self.watches.exchange.on_watched),
@@ -314,7 +312,7 @@ class Engine:
             if leads:
                 self.evictions.propose(replica)
                 if not self.log.syncing:
-                    replica.propose(self.feature_level, now_ns)
+                    replica.propose(now_ns)
                 elif replica.writes.queued:
                     self.agenda.after_sync[replica.replica_id] = replica
                 if not replica.knows_time:

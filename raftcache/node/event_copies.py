@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import EVENT_COPIES
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.node.answers import as_document, unwrap
 from raftcache.node.directory import Directory
@@ -62,7 +61,7 @@ class EventCopies:
         """Called once a second."""
         self._journal.end_round()
         host, engine = self._host, self._host.engine
-        if engine is None or engine.feature_level < EVENT_COPIES:
+        if engine is None:
             return
         others = [node for node in keepers(engine.directory) if node != host.node]
         self._keepers = {node: self._keepers.get(node) or _Keeper() for node in others}

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftcache.errors import PreconditionFailed
-from raftcache.feature_level import BASE, OPS
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.directory import Directory, DirectoryNode
 
@@ -33,11 +32,6 @@ class Identified:
                 f"the node at {self.address} belongs to cluster {self.cluster}, not to {directory.cluster}: "
                 "check the address; if it is right, start that node on an empty data directory"
             )
-        if self.siblings and directory.feature_level < OPS:
-            raise PreconditionFailed(
-                f"the host at {self.address} runs several nodes, and at feature level {directory.feature_level} the cluster cannot keep "
-                "the replicas of a shard on different hosts: run `raftcache upgrade` first"
-            )
         if self.feature_level < directory.feature_level:
             raise PreconditionFailed(
                 f"the cluster has feature level {directory.feature_level}, and the release of the node at {self.address} knows "
@@ -59,9 +53,9 @@ def decode_identified(address: str, answer: dict[str, Any]) -> Identified:
         address,
         entry,
         cluster or None,
-        answer.get("feature_level", BASE),
-        answer.get("realm", ""),
-        cores=answer.get("cores", 1),
+        answer["feature_level"],
+        answer["realm"],
+        cores=answer["cores"],
         free_bytes=answer["free_bytes"],
-        siblings=tuple(answer.get("siblings", ())),
+        siblings=tuple(answer["siblings"]),
     )

@@ -15,10 +15,9 @@ KIND_TRANSFER = 5
 KIND_LEADER = 6
 """Who leads this shard? Answered by a node id; 0: unknown."""
 KIND_WILLING = 7
-"""Do you want to lead, and can the replica with this id (0: none)? Answered by a `Standing`. 0.1.0 asks without an id, and gets
-one byte: 0 while the node is leaving, or its disk is full or slow."""
+"""Do you want to lead, and can the replica with this id (0: none)? Answered by a `Standing`."""
 KIND_COMPARE = 8
-"""What is your state at this index of the log? Answered when the index is applied (`comparison`); by 0.1.0 with an error."""
+"""What is your state at this index of the log? Answered when the index is applied (`comparison`)."""
 KIND_DIFFERS = 9
 """Your state differs from that of other replicas."""
 KIND_REQUIRE_LEVEL = 10
@@ -45,8 +44,6 @@ KIND_HOLDINGS = 34
 """My log is damaged: which entries does your replica hold? JSON; see `limbo`."""
 KIND_ENTRIES = 35
 """Give me these entries of your replica (`limbo`)."""
-KIND_COMPARE_TABLES = 38
-"""`KIND_COMPARE` from the feature level `REPAIR` on: the answer covers every table."""
 KIND_SLOT_HASHES = 39
 """What were the hashes of your slots at that comparison? See `differing_slots`."""
 KIND_COPY = 44
@@ -64,7 +61,7 @@ KIND_LOAD = 60
 KIND_PULSE = 68
 """These groups sleep, and I still lead them. See `pulses`."""
 KIND_EVENTS = 76
-"""Which events of your journal match this `EventFilter`? JSON. Releases before 0.3.0 refuse it."""
+"""Which events of your journal match this `EventFilter`? JSON."""
 KIND_KEEP_EVENTS = 77
 """Keep these events. JSON; see `event_copies`."""
 KIND_EXAMINE = 78

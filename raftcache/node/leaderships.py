@@ -17,14 +17,13 @@ from functools import partial
 from typing import Any
 
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import REPAIR
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.agenda import Agenda
 from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.directory import DirectoryShard, NodeState
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.kinds import KIND_WILLING
-from raftcache.node.log_delay import SLOW_NS, STUCK_NS, goes_home, leaves, outpaces
+from raftcache.node.log_delay import STUCK_NS, goes_home, leaves, outpaces
 from raftcache.node.node_log import NodeLog
 from raftcache.node.places import TEND_EVERY_TICKS, Places
 from raftcache.node.replica import Replica
@@ -312,10 +311,8 @@ class Leaderships:
 
     def on_standing_asked(self, payload: bytes) -> bytes:
         """See `KIND_WILLING`. Raises: `struct.error`."""
-        if not payload:
-            return b"\1" if self.welcome and self._delay.worst_ns() < SLOW_NS else b"\0"
         replica = self._places.replicas.get(ReplicaId(_REPLICA.unpack_from(payload)[0]))
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.replaying
         room = self._room
         standing = Standing(able and self.welcome, self._delay.told(), not room.refusing, not room.refusing_deletes)
-        return standing.encode(whole=self._places.directory.feature_level >= REPAIR)
+        return standing.encode()

@@ -8,11 +8,9 @@ file is deleted once no replica is in limbo. For an entry that cannot be read an
     not applied                     the replica reopens with its log cut there, and gets the rest back (`Limbo`)
 
 Rules of this file:
-- one step of vacating per tick, between two syncs, and only while the disk has room;
-- limbo needs the feature level `REPAIR`. Below it, the third case ends the process.
+- one step of vacating per tick, between two syncs, and only while the disk has room.
 """
 
-from raftcache.feature_level import REPAIR
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.node_log import NodeLog
 from raftcache.node.places import Places
@@ -39,8 +37,7 @@ class LogRepair:
         """Reports what recovery has found."""
         self._report_copies(self._wal.repaired)
         self._report()
-        if self._places.directory.feature_level >= REPAIR:
-            self._wal.enable_repair()
+        self._wal.enable_repair()
 
     def found(self, check: SegmentCheck) -> bool:
         """Repairs what a finished check has found. False if that is nothing, or of a segment that was to go anyway."""
@@ -52,8 +49,6 @@ class LogRepair:
     def tick(self) -> None:
         """Takes the next step of each repair."""
         wal = self._wal
-        if not wal.repairs and self._places.directory.feature_level >= REPAIR:
-            self._log.between_syncs("enable repair", wal.enable_repair)
         wal.condemn_unreadable()
         self._report()
         if wal.vacating:

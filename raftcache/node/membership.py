@@ -11,7 +11,7 @@ Rules of this file:
 - a leader that is to go hands over first; its successor does the rest;
 - a cancelled change is undone while the newcomer has no vote, and finished once it has one;
 - if the group has other members than the directory lists, and no change is in progress, the directory is right: first missing
-  replicas are replaced, then unlisted ones removed. (A leader of 0.1.0 could act on an old directory.)
+  replicas are replaced, then unlisted ones removed.
 """
 
 from dataclasses import dataclass, replace

@@ -11,8 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import CACHE
+from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.namespaces import Eviction, Namespace
 from raftcache.node.api import NamespaceInfo, ShareInfo
@@ -68,11 +67,6 @@ class NamespaceAdministrator:
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
         def transform(directory: Directory) -> Directory:
-            if directory.feature_level < CACHE:
-                raise PreconditionFailed(
-                    f"namespaces need feature level {CACHE}, and the cluster has {directory.feature_level}: "
-                    "`raftcache upgrade` raises it once all nodes run this release"
-                )
             changed = change(directory.namespaces)
             return directory if changed is directory.namespaces else replace(directory, namespaces=changed)
 

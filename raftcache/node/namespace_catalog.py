@@ -29,7 +29,7 @@ class NamespaceCatalog:
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
     ) -> None:
-        """As `SharedDocument.update`; it also renews `known`. Shards follow later. Raises: as `Relay.require_level`."""
+        """As `SharedDocument.update`; it also renews `known`. Shards follow later. Raises: `Unavailable` outside a cluster."""
         host = self._host
 
         def transform(directory: Directory) -> Directory:
@@ -45,7 +45,6 @@ class NamespaceCatalog:
                 host.relay.ask_leader(CATALOG_SHARD, _HURRY, b"", _ignore, host.clock.monotonic_ns() + ASK_TIMEOUT_NS)
             done(None)
 
-        host.relay.require_level()
         host.running().shared_directory.update(transform, updated)
 
     def _on_hurry(self, message: bytes, done: Done) -> None:

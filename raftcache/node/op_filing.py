@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.feature_level import OPS
 from raftcache.ids import NodeId, ShardId
 from raftcache.labels import LABEL_RULE, LABELS, is_label
 from raftcache.node.cluster_changes import ReplicaChange
@@ -31,7 +30,6 @@ def with_op(directory: Directory, goal: Goal, origin: Origin, now_ms: int) -> Di
 
     Raises: `InvalidRequest` for a goal that makes no sense; `PreconditionFailed` for one that the cluster cannot reach now.
     """
-    check_level(directory)
     if origin.key and (origin.key.isdigit() or not is_label(origin.key)):
         raise InvalidRequest(f"the id of an op has {LABEL_RULE}, and is no number", metadata={"field": "key"})
     if known := find_op(directory, goal, origin.key):
@@ -57,15 +55,6 @@ def busy_shards(directory: Directory) -> set[ShardId]:
     """The shards that have a change, or wait in the queue for one."""
     queued = {op.goal.shard for op in directory.open_ops() if isinstance(op.goal, Replicas)}
     return queued | {shard.shard for shard in directory.shards.values() if shard.change is not None}
-
-
-def check_level(directory: Directory) -> None:
-    """Raises: `PreconditionFailed` if the directory cannot keep ops."""
-    if directory.feature_level < OPS:
-        raise PreconditionFailed(
-            f"this needs feature level {OPS}, and the cluster has {directory.feature_level}: `raftcache upgrade` raises it. "
-            "Until then use `raftcache node join`, `raftcache shard replicas move` and `raftcache node remove`"
-        )
 
 
 def unfit(directory: Directory, shard: DirectoryShard, *, receiver: NodeId, source: NodeId | None) -> str:

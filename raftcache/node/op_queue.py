@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import OPS
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.directory import Directory
 from raftcache.node.kinds import KIND_LEADING
@@ -70,7 +69,7 @@ class OpQueue:
         self._ticks += 1
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
         before, self._reported = self._reported, directory
-        if catalog is None or not catalog.leads or directory.feature_level < OPS:
+        if catalog is None or not catalog.leads:
             self._away_since_ns, self._unable_since_ns, self._blocked_since_ns, self._leading = {}, {}, {}, {}
             return
         if directory is not before:

@@ -80,7 +80,7 @@ def _rank(op: Op, facts: Facts) -> int:
 
 
 def _with_record(directory: Directory, shard: DirectoryShard, change: ReplicaChange, now_ms: int) -> Directory:
-    """Gives an op to a change without one: a leader's repair, or a change from before the feature level was raised."""
+    """Gives an op to a change that has none, which is a repair that a shard's leader began."""
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in directory.ops or not ends:
         return directory

@@ -9,8 +9,7 @@ changes replicas gives each shard a change (`cluster_changes`) with the op's id,
 
 Rules of this file:
 - the goal says what is wanted. Progress, note and times are for people: no step depends on them;
-- ids are never used again;
-- the directory keeps ops from the feature level `OPS` on.
+- ids are never used again.
 """
 
 from collections.abc import Callable

@@ -15,7 +15,6 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import PLANNER
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ShardId
 from raftcache.node.answers import unwrap
 from raftcache.node.capacity import Space
@@ -120,7 +119,7 @@ class Planning:
         settings = directory.settings
         # Open ops need the survey even if the planner is off.
         wanted = settings.heal or settings.balance or settings.balance_leaders or bool(directory.open_ops())
-        if catalog is None or not catalog.leads or directory.feature_level < PLANNER or not wanted:
+        if catalog is None or not catalog.leads or not wanted:
             self._tenure = None
             return
         tenure = self._tenure

@@ -1,6 +1,6 @@
 """What is wrong with a cluster, and since when: a pure function of the nodes' answers to `KIND_STATUS`.
 
-Nodes of earlier releases tell less, so most keys of an answer may be missing. Times come from `telemetry.onsets`.
+A node leaves out the keys about which it has nothing to report. Times come from `telemetry.onsets`.
 """
 
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Rep
 
 
 def uneven_timeouts(info: ClusterInfo) -> list[str]:
-    """A problem where nodes have different election timeouts. In release 0.2.0 a lease would outlast what voters promise."""
+    """A problem where nodes have different election timeouts."""
     timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
     if len(set(timeouts.values())) <= 1:
         return []

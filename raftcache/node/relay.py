@@ -1,14 +1,13 @@
 """Messages from a front to the same front on another node. The node does not look into them.
 
 A message has a topic, which selects its handler, and gets one answer: bytes, or an error. A definite error means that the message had
-no effect. Nothing is retried here. Callers check `require_level` first: older releases know no such message.
+no effect. Nothing is retried here.
 """
 
 from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.feature_level import COMMITS
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.result_codec import decode_outcome, encode_outcome
 from raftcache.node.answers import Respond
@@ -34,14 +33,9 @@ class Relay:
         self.running = running
         """Raises `Unavailable` outside a cluster."""
 
-    def require_level(self) -> None:
-        """Raises: `UnsupportedVersion` before the cluster is upgraded; `Unavailable` outside a cluster."""
-        level = self.running().feature_level
-        if level < COMMITS:
-            raise UnsupportedVersion(
-                f"this port needs feature level {COMMITS}, and the cluster has {level}: "
-                "when all nodes run the new release, `raftcache upgrade` raises it"
-            )
+    def require_cluster(self) -> None:
+        """Raises `Unavailable` unless this node belongs to a cluster."""
+        self.running()
 
     def leads(self, shard: ShardId) -> bool:
         """Whether this node does. Raises: `Unavailable` outside a cluster."""

@@ -166,10 +166,10 @@ class Replica:
             request.replica = self.replica_id
             self.reads.offer_stale(request)
 
-    def propose(self, feature_level: int, now_ns: int) -> None:
+    def propose(self, now_ns: int) -> None:
         """Proposes the queued writes."""
         assert self.machine is not None, f"replica {self.replica_id} leads without a state"
-        self.writes.propose(self.machine, feature_level, now_ns)
+        self.writes.propose(self.machine, now_ns)
 
     def serve_reads(self, now_ns: int, bytes_max: int) -> int:
         """Does reads until they have brought `bytes_max`; returns how many bytes they brought. Raises: `Corruption`, `StateLost`."""

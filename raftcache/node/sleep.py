@@ -18,7 +18,6 @@ Rules of this file:
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import SLEEP
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Term
 from raftcache.node.answers import Respond
 from raftcache.node.kinds import KIND_PULSE
@@ -110,7 +109,7 @@ class Sleep:
 
     def _maybe_lull_leader(self, replica: Replica, now_ns: int) -> None:
         raft, since_ns = replica.raft, now_ns - self._patience_ticks * self._settings.tick_ns
-        if self._places.directory.feature_level < SLEEP or not replica.knows_time or not raft.may_sleep(since_ns):
+        if not replica.knows_time or not raft.may_sleep(since_ns):
             return
         rolls: dict[ReplicaId, SentRoll] = {}
         for peer, progress in raft.progress.items():

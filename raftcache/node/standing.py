@@ -31,9 +31,7 @@ ASK_EVERY_TICKS = 10
 ASK_TIMEOUT_NS = 1_000 * MS
 
 FAST = Delays(0, 0)
-_STANDING = struct.Struct("<?QQ?")
-_WHOLE = struct.Struct("<?QQQ???")
-"""From feature level `REPAIR` on."""
+_STANDING = struct.Struct("<?QQQ???")
 NO_REPLICA_NAMED = bytes(8)
 """Asks about the node only."""
 
@@ -45,26 +43,19 @@ class Standing:
     willing: bool = False
     """The node wants to lead, and the named replica is able to."""
     delays: Delays = FAST
-    """How long its log takes. A node of 0.1.0 does not say, and counts as fast."""
+    """How long its log takes."""
     has_room: bool = True
     takes_deletes: bool = True
 
-    def encode(self, *, whole: bool) -> bytes:
-        if whole:
-            return _WHOLE.pack(self.willing, *self.delays, self.has_room, self.takes_deletes)
-        return _STANDING.pack(self.willing, self.delays.now_ns, self.delays.worst_ns, self.has_room)
+    def encode(self) -> bytes:
+        return _STANDING.pack(self.willing, *self.delays, self.has_room, self.takes_deletes)
 
     @staticmethod
     def decode(answer: bytes | RaftCacheError) -> Standing:
-        if isinstance(answer, RaftCacheError):
+        if isinstance(answer, RaftCacheError) or len(answer) != _STANDING.size:
             return Standing()
-        if len(answer) == _WHOLE.size:
-            willing, now_ns, worst_ns, steady_ns, measured, has_room, takes_deletes = _WHOLE.unpack(answer)
-            return Standing(willing, Delays(now_ns, worst_ns, steady_ns, measured), has_room, takes_deletes)
-        if len(answer) != _STANDING.size:
-            return Standing(answer == b"\1")
-        willing, now_ns, worst_ns, has_room = _STANDING.unpack(answer)
-        return Standing(willing, Delays(now_ns, worst_ns), has_room)
+        willing, now_ns, worst_ns, steady_ns, measured, has_room, takes_deletes = _STANDING.unpack(answer)
+        return Standing(willing, Delays(now_ns, worst_ns, steady_ns, measured), has_room, takes_deletes)
 
 
 UNHEARD = Standing()

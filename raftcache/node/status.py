@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from raftcache.feature_level import BASE, BUILD_IN_STATUS, CLUSTER_SETTINGS, NEWEST
+from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.cluster_changes import ReplicaChange
@@ -43,8 +43,8 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
     election_timeout_ms = engine.settings.election_timeout_ticks * engine.settings.tick_ns // MS
     return {
         "version": version,
-        **({"build": build} if engine.feature_level >= BUILD_IN_STATUS else {}),
-        **({"election_timeout_ms": election_timeout_ms} if engine.feature_level >= CLUSTER_SETTINGS else {}),
+        "build": build,
+        "election_timeout_ms": election_timeout_ms,
         "feature_level": NEWEST,
         "epoch": engine.directory.epoch,
         "refusing": engine.room.refusing,
@@ -131,12 +131,12 @@ def fill_in_steps(info: ClusterInfo, directory: Directory, answers: dict[NodeId,
                 free_bytes=answer.get("free_bytes", -1) if answer is not None else -1,
                 alive=answer is not None,
                 version=answer["version"] if answer is not None else "",
-                build=answer.get("build", "") if answer is not None else "",
+                build=answer["build"] if answer is not None else "",
                 replicas=replicas[node.node],
                 leaders=leaders[node.node],
                 catalog_voter=any(r.node == node.node for r in directory.shards[ShardId(0)].voters()),
-                feature_level=answer.get("feature_level", BASE) if answer is not None else 0,
-                election_timeout_ms=answer.get("election_timeout_ms", 0) if answer is not None else 0,
+                feature_level=answer["feature_level"] if answer is not None else 0,
+                election_timeout_ms=answer["election_timeout_ms"] if answer is not None else 0,
             )
         )
     # Nothing depends on a shard without slots: it is new, and has one voter at first.
@@ -169,7 +169,7 @@ def _shard_info(shard: DirectoryShard, reports: dict[ReplicaId, dict[str, Any]])
     voters = set(best["voters"]) or listed if best is not None else listed
     # Thesis §4.3: while the configuration is joint, each half needs its majority.
     outgoing = set(best["voters_outgoing"]) if best is not None else set()
-    # A replica without its log or its state votes, but cannot lead. (Nodes of 0.1.0 do not tell.)
+    # A replica without its log or its state votes, but cannot lead.
     behind = leading.get("behind", ()) if leading is not None else ()
     up = {ReplicaId(r["replica"]) for r in own if not r["stopped"] and r["replica"] not in behind}
     able = {replica for replica in up if reports[replica].get("promotable", True)}

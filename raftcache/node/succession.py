@@ -16,13 +16,12 @@ from itertools import cycle
 
 from raftcache.addresses import parse_address
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
-from raftcache.feature_level import OPS
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.node.answers import unwrap
 from raftcache.node.directory import Directory, DirectoryNode, NodeState, spans, with_node
 from raftcache.node.identified import Identified, decode_identified
 from raftcache.node.kinds import KIND_IDENTIFY, KIND_JOIN
-from raftcache.node.op_filing import check_level, find_op, unfit, with_cancel, with_op
+from raftcache.node.op_filing import find_op, unfit, with_cancel, with_op
 from raftcache.node.ops import Op, OpState, Origin, Replace
 from raftcache.node.places import Places
 from raftcache.node.settings import MS
@@ -92,7 +91,6 @@ def with_successor(directory: Directory, *, old: NodeId, new: Identified, origin
 
     Raises: `InvalidRequest` if `old` is no member; `PreconditionFailed` if `new` cannot take its place.
     """
-    check_level(directory)
     entry, goal = new.entry, Replace(old, new.entry.node)
     if entry.node == old:
         return directory
@@ -190,7 +188,7 @@ class Successions:
         """Looks for successors."""
         self._ticks += 1
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
-        if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.leads or directory.feature_level < OPS:
+        if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.leads:
             return
         for node, listed in directory.nodes.items():
             if listed.state is not NodeState.LEAVING and self._network.stranger_at(node):

@@ -18,7 +18,6 @@ from statistics import median_high, median_low
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import CACHE
 from raftcache.ids import ReplicaId, ShardId, Term
 from raftcache.node.agenda import Agenda
 from raftcache.node.kinds import KIND_TIME
@@ -91,9 +90,8 @@ class Timekeeping:
         machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
             return
-        if replica.writes.needs_time or self._places.directory.feature_level >= CACHE or machine.time_of_day_ms:
-            poll = self._polls[replica.shard] = Poll(term, self._clock.monotonic_ns())
-            self._ask(replica, poll)
+        poll = self._polls[replica.shard] = Poll(term, self._clock.monotonic_ns())
+        self._ask(replica, poll)
 
     def on_asked(self, payload: bytes) -> bytes:
         """The answer to `KIND_TIME`. Raises: `struct.error`."""

@@ -14,8 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.feature_level import CACHE
+from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable
 from raftcache.ids import ShardId
 from raftcache.kv.operations import Scan, ScanResult
 from raftcache.kv.position import Position, SlotRanges, bad_position
@@ -75,15 +74,10 @@ class Watches:
     def open(self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0) -> Watcher:
         """Begins to watch after a position, or from now. The sink is first called in a later turn.
 
-        Raises: `InvalidRequest`, `Overloaded`, `Unavailable`, `UnsupportedVersion`.
+        Raises: `InvalidRequest`, `Overloaded`, `Unavailable`.
         """
         directory = self._places.directory
         slots = self._slots_of(selection)
-        if directory.feature_level < CACHE:
-            raise UnsupportedVersion(
-                f"Watch needs feature level {CACHE}, and the cluster has {directory.feature_level}: "
-                "when all nodes run the new release, `raftcache upgrade` raises it"
-            )
         if self._cursors + len(slots) > CURSORS_MAX:
             raise Overloaded(f"this node serves {CURSORS_MAX} watchers, counted once per shard: use another node")
         start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])

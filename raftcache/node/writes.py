@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
-from raftcache.feature_level import CACHE, NUMBERED_PUTS
 from raftcache.ids import Index, ShardId, Term
 from raftcache.kv.codec import PutRun, encode_batch, run_of
 from raftcache.kv.machine import Machine
@@ -78,8 +77,6 @@ class Writes:
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """Index, term and start of one entry in flight. Only one at a time is timed, so that the others cost nothing."""
         self._time = time
-        self.needs_time = False
-        """The cluster has the feature level `CACHE`: from now on a leader proposes only after it has settled the time."""
 
     def __len__(self) -> int:
         """Writes that have no answer yet, proposed or not."""
@@ -107,7 +104,7 @@ class Writes:
     def may_propose(self) -> bool:
         """Whether there are writes to propose, and fewer batches than allowed in flight. Batches of older terms do not count."""
         current, limit = self._raft.term, self._settings.batches_in_flight_max
-        if self.needs_time and self._time.settled_term != current and self._raft.role is Role.LEADER:
+        if self._time.settled_term != current and self._raft.role is Role.LEADER:
             return False
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
@@ -118,18 +115,14 @@ class Writes:
             return False
         return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
 
-    def propose(self, machine: Machine, feature_level: int, now_ns: int) -> None:
+    def propose(self, machine: Machine, now_ns: int) -> None:
         """Proposes the queue, with as many commands in each log entry as fit."""
-        if not self.needs_time:
-            # The log, or a node that forwards, may know of the level before this node's directory does.
-            known = max([feature_level, *[request.operation.feature_level() for request in self._queue]])
-            self.needs_time = known >= CACHE or machine.time_of_day_ms > 0
         while self.may_propose():
-            batch, commands = self._next_batch(machine, feature_level)
+            batch, commands = self._next_batch(machine)
             if not batch:
                 return
             try:
-                time_of_day = self._time.time_of_day(now_ns) if self.needs_time else None
+                time_of_day = self._time.time_of_day(now_ns)
                 data = encode_batch(commands, proposed_ms=self._time.now_ms(now_ns), time_of_day=time_of_day)
                 term, index = self._raft.propose(data)
             except Overloaded as refusal:
@@ -149,7 +142,7 @@ class Writes:
             if self._traces is not None:
                 self._traces.proposed(index, batch)
 
-    def _next_batch(self, machine: Machine, feature_level: int) -> tuple[list[Request], list[Command | PutRun]]:
+    def _next_batch(self, machine: Machine) -> tuple[list[Request], list[Command | PutRun]]:
         """Takes the requests and commands of one log entry from the queue."""
         settings = self._settings
         batch: list[Request] = []
@@ -175,7 +168,7 @@ class Writes:
                     opened += 1
                     _close_sessions(machine, batch, commands, opening=opened)
                 if request.stamp is not None and type(operation) is PutMany:
-                    commands.append(run_of(operation, request.stamp, by_column=feature_level >= NUMBERED_PUTS))
+                    commands.append(run_of(operation, request.stamp))
                 else:
                     commands.append(Command(operation, request.slot, request.stamp))
             elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:

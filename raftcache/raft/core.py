@@ -122,7 +122,7 @@ class RaftConfig:
 
     @property
     def lease_ns(self) -> int:
-        """For so long a leader relies on it. Voters of release 0.2.0 promise their election timeout, however short."""
+        """For so long a leader relies on the voters' promises: no longer than the shortest promise, or its own election timeout."""
         return min(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
     def __post_init__(self) -> None:

@@ -21,7 +21,6 @@ from typing import NoReturn
 from crc32c import crc32c
 
 from raftcache.errors import Corruption, PreconditionFailed
-from raftcache.feature_level import DIRECTORY_PATCHES, REPAIR
 from raftcache.ids import CATALOG_SHARD, ClusterId
 from raftcache.node.directory import Directory
 from raftcache.node.directory_patch import patch_between, patched
@@ -86,7 +85,7 @@ class DiskHome:
         # The old patch may be damaged, which would cost every start its directory.
         if self._disk.exists(f"{self._data.path}/{PATCH}") and not self._save(PATCH, 0, b"0\n"):
             return False
-        if directory.feature_level >= DIRECTORY_PATCHES and len(document) > PATCH_BYTES_MAX and self.cluster:
+        if len(document) > PATCH_BYTES_MAX and self.cluster:
             self._base = directory
         return True
 
@@ -160,8 +159,6 @@ class DiskHome:
 
 def replaceable(disk: Disk, data: DataDirectory) -> bool:
     """Whether the cluster could replace this node. If not, starting over would make a passing fault of the disk final."""
-    if data.identity.feature_level < REPAIR:
-        return False
     try:
         voters = read_directory(disk, data.path).shards[CATALOG_SHARD].voters()
     except (Corruption, OSError, KeyError):

@@ -74,7 +74,7 @@ class ShardHead:
             revision=state.revision,
             records=state.record_count,
             state_hash=state.state_hash,
-            day_offset_ms=0 if inventory is None else inventory.time_of_day_ms - state.clock_ms,
+            day_offset_ms=inventory.time_of_day_ms - state.clock_ms if inventory.time_of_day_ms else 0,
             namespaces_epoch=namespaces.allotment.epoch,
             namespaces=[share.namespace for share in namespaces.allotment.shares],
         )

@@ -25,7 +25,6 @@ cannot see that; peers do (`lives.py`).
 """
 
 import errno
-import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from operator import itemgetter
@@ -40,7 +39,7 @@ from raftcache.errors import (
     StorageFull,
     UnsupportedVersion,
 )
-from raftcache.feature_level import BASE, NEWEST, REPAIR
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.storage import set_aside
 from raftcache.storage.disk import (
@@ -69,12 +68,15 @@ ADDRESSES = "addresses.json"
 LOG = "log"
 REPLICAS = "replicas"
 
+DATA_FORMAT = 4
+"""The format of a data directory as a whole. Raise it with every change that makes existing files unreadable.
+
+Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore."""
+
 PID_BYTES_MAX = 32
 
 _HARMLESS = frozenset({LOCK, NODES, IDENTITY + ".tmp", "lost+found"})
 """What may lie in a directory that has no identity yet: our own first steps, and a file system's root."""
-_UNSEALED_BOOK = frozenset({"version", "addresses", "incarnations", "lives"})
-"""The keys of an address book before 0.3.0, which had no checksum."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -89,8 +91,7 @@ class DirectoryIdentity:
     log_created: bool
     """The log has existed: an empty `log/` is a loss from now on, not a beginning."""
     feature_level: int = BASE
-    """Releases that do not know it must not start here (`feature_level`). Stored as the format of the directory as a whole;
-    each file in it has a version of its own."""
+    """Releases that do not know it must not start here (`feature_level`)."""
 
 
 class DataDirectory:
@@ -129,7 +130,7 @@ class DataDirectory:
             DataDirectoryInUse: another process holds the lock; the message has its pid.
             ConfigError: not a raftcache directory, no such directory, or no permission.
             IdentityMismatch: the directory is known to be a copy of another, or has run in another realm.
-            Corruption, UnsupportedVersion: the identity is damaged, or a newer release's.
+            Corruption, UnsupportedVersion: the identity is damaged, or another release's.
             StorageFull: no space even for the identity.
         """
         try:
@@ -270,12 +271,7 @@ class DataDirectory:
 
 def read_book(disk: Disk, path: str) -> Facts:
     """The address book in this file. Raises: `ValueError` and `Corruption` for damage, OSError."""
-    data = read_file(disk, path)
-    book = json.loads(data)
-    # One wrong digit would make this node take a healthy peer for a copy.
-    if isinstance(book, dict) and book.keys() <= _UNSEALED_BOOK:
-        return book
-    facts = unseal(data)
+    facts = unseal(read_file(disk, path))
     if "addresses" not in facts:
         raise ValueError("it has the content of another file")
     return facts
@@ -315,7 +311,8 @@ def _maybe_start_over(disk: Disk, path: str) -> str:
     try:
         if set_aside.interrupted(disk, path):
             reason = "the last start was interrupted while it set the data aside"
-        elif _had_identity(disk, path) and read_identity(disk, path).feature_level >= REPAIR:
+        elif _had_identity(disk, path):
+            read_identity(disk, path)  # Raises if the identity is lost, or if the directory has another format.
             reason = read_lives(disk, path).get("copy", "")
     except Corruption as damage:
         # Without a mirror the files are another program's, or an older release's.
@@ -356,7 +353,8 @@ def _require_unused(disk: Disk, path: str) -> None:
 
 def _facts(identity: DirectoryIdentity) -> dict[str, int | bool]:
     return {
-        "format_version": identity.feature_level,
+        "format_version": DATA_FORMAT,
+        "feature_level": identity.feature_level,
         "cluster": identity.cluster,
         "node": identity.node,
         "incarnation": identity.incarnation,
@@ -373,7 +371,8 @@ def read_identity(disk: Disk, path: str) -> DirectoryIdentity:
     intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}")
     if not intact:
         raise Corruption(f"{path} has no {IDENTITY}: its identity was lost", metadata={"file": f"{path}/{IDENTITY}"})
-    level = max(facts["format_version"] for facts in intact)
+    _check_data_format(path, max(facts["format_version"] for facts in intact))
+    level = max(facts["feature_level"] for facts in intact)
     if level > NEWEST:
         raise UnsupportedVersion(
             f"{path} belongs to a cluster with feature level {level}, and this release knows up to {NEWEST}: "
@@ -392,6 +391,25 @@ def read_identity(disk: Disk, path: str) -> DirectoryIdentity:
         incarnation=facts["incarnation"],
         log_created=facts["log_created"],
         feature_level=level,
+    )
+
+
+def _check_data_format(path: str, found: int) -> None:
+    """Raises `UnsupportedVersion`, with advice, unless `found` is the format that this release reads."""
+    if found == DATA_FORMAT:
+        return
+    if found > DATA_FORMAT:
+        advice = "A newer release wrote it: start the newer release again."
+    else:
+        advice = (
+            "An older release wrote it, and nothing in it was changed. To keep the data, start the cluster with the older "
+            "release and run `raftcache backup save DIRECTORY`. Then start this release on empty data directories, and run "
+            "`raftcache init` and `raftcache backup restore DIRECTORY` (docs/operating/upgrade.md). If you do not need the "
+            "data, start the node on an empty directory."
+        )
+    raise UnsupportedVersion(
+        f"the data directory {path} has format {found}, and this release reads format {DATA_FORMAT}. {advice}",
+        metadata={"found": str(found), "supported": str(DATA_FORMAT)},
     )
 
 

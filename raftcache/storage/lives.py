@@ -11,11 +11,9 @@ Rules of this file:
 - a directory that was found to be a copy says so for ever, or it would come in when its original is away for a moment;
 - what ran in a realm stays there: a copy that was staging has a log and acquaintances of its own, and would overrule the original.
 
-Caveats: a copy that is as far as its original passes, and may: it has forgotten nothing. Release 0.1.0 leaves the file alone
-and counts its own starts only; its lives are part of the last one here.
+Caveats: a copy that is as far as its original passes, and may: it has forgotten nothing.
 """
 
-import math
 import secrets
 from collections.abc import Callable
 from itertools import islice
@@ -62,13 +60,13 @@ class Lives:
         self.disowned: dict[int, None] = {}
         """Lives of copies of this directory, in order: whoever met one of them proves nothing against this one."""
         intact, self.damaged = read_mirrored(disk, f"{directory}/{LIVES}")
-        self._saves: int = max((facts.get("saves", 0) for facts in intact), default=0)
+        self._saves: int = max((facts["saves"] for facts in intact), default=0)
         facts = _newest(intact)
         if not facts:
-            return  # new, or of release 0.1.0
+            return
         if facts["copy"]:
             raise IdentityMismatch(facts["copy"], metadata={"directory": directory})
-        if facts.get("realm", "") not in ("", realm):
+        if facts["realm"] not in ("", realm):
             raise IdentityMismatch(
                 f"{directory} has run in the realm {facts['realm']!r}, and its data is not that of other realms any more: set "
                 "node.realm to that, or start a new member on an empty directory (docs/operating/data-directories.md)",
@@ -76,7 +74,7 @@ class Lives:
             )
         self._ended = {number: (log, votes) for number, log, votes in facts["ended"]}
         self._last = facts["last"]
-        self.disowned = dict.fromkeys(facts.get("disowned", []))
+        self.disowned = dict.fromkeys(facts["disowned"])
 
     def begin(self, log: int, votes: int) -> None:
         """A new life, durable on return. The last one ended at `log` and `votes`, as recovery found them. Raises: OSError."""
@@ -130,5 +128,4 @@ def read_lives(disk: Disk, directory: str) -> Facts:
 
 
 def _newest(intact: list[Facts]) -> Facts:
-    # A file without `saves` is from an older release, which ran after the mirror was written.
-    return max(intact, key=lambda facts: facts.get("saves", math.inf), default={})
+    return max(intact, key=lambda facts: facts["saves"], default={})

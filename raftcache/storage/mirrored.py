@@ -3,7 +3,7 @@
 The file is written first, its mirror second, each atomically. So after a crash or damage one of them holds all that anybody has
 relied on. Every start writes both again.
 
-Caveat: releases before 0.3.0 write the file only. A reader must therefore decide by their content which of the two is newer.
+A disk may lose the write of either copy, so a reader decides by their content which of the two is newer.
 """
 
 import json

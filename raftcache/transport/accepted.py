@@ -292,7 +292,7 @@ class Accepted:
             return
         if hello.purpose is Purpose.SNAPSHOT:
             self._stream = SnapshotStream(self._snapshots, theirs.node, connection)
-        if verdict.version >= 2 and hello.purpose is Purpose.LINK:
+        if hello.purpose is Purpose.LINK:
             self._unproved = hello
         else:
             self._listener.proved(self, hello)

@@ -3,7 +3,7 @@
     dialer   -> HELLO        versions, purpose, cluster, node, incarnation, node that is expected, own address
     acceptor -> HELLO_REPLY  version, cluster, node, incarnation, own address       or
              -> REFUSE       why, in a code and in words
-    dialer   -> DURABLE      it found nothing wrong with the answer, and its disk is so far (from version 2 on)
+    dialer   -> DURABLE      it found nothing wrong with the answer, and its disk is so far
 
 An address is only a hint: after a restart of a whole rack another node may have it. So before any Raft message passes, both sides
 compare what they know: the cluster, the node that was expected, and whether one of them runs on an old copy of its data directory,
@@ -14,7 +14,7 @@ met, and how far the other's disk was then. A node that has no such life in its 
 Rules of this file:
 - pure functions of two identities; the connection only carries out what is decided here;
 - the layout of HELLO begins with the range of versions, so that two releases that share none still understand *that*;
-- from version 2 on a JSON object follows the identity. New facts are new keys there, and readers ignore keys they do not know;
+- a JSON object follows the identity. New facts are new keys there, and readers ignore keys they do not know;
 - a node without a cluster id is not initialised. It may speak, and be spoken to, in bootstrap requests only.
 
 Caveats: nobody's identity is secret. Against an attacker only mutual TLS helps (`tls.py`).
@@ -31,9 +31,9 @@ from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCa
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
 
-PROTOCOL_VERSION_MIN = 1
-PROTOCOL_VERSION_MAX = 2
-"""2: a HELLO and its answer end in a JSON object (0.1.0 speaks 1)."""
+PROTOCOL_VERSION_MIN = 3
+PROTOCOL_VERSION_MAX = 3
+"""The range of versions of the peer protocol that this release speaks. Nodes whose ranges do not overlap refuse each other."""
 
 NO_CLUSTER = ClusterId(0)
 ANY_NODE = NodeId(0)
@@ -49,7 +49,7 @@ Address = tuple[str, int]
 Met = tuple[int, int, int]
 """A life of a data directory: its number, how far its log was durable, how many saves of its votes were."""
 NEVER: Met = (0, 0, 0)
-"""Not met so far, or in release 0.1.0 only."""
+"""Not met so far."""
 
 
 class Purpose(IntEnum):
@@ -74,7 +74,7 @@ class Refused(IntEnum):
     SELF = 5
     BUSY = 6
     LIFE = 7
-    """One of the two runs on a copy of a data directory. Only said in version 2, like the next."""
+    """One of the two runs on a copy of a data directory."""
     TWIN = 8
     """The same node is heard in another life at this moment."""
 
@@ -92,7 +92,7 @@ class Identity:
     frame_bytes_max: int
     """The largest payload that it accepts."""
     feature_level: int = BASE
-    """The newest that its release knows. 0.1.0 and 0.1.1 do not say."""
+    """The newest that its release knows."""
     life: Met = NEVER
     """Its present life, and how far its disk is."""
 
@@ -127,7 +127,7 @@ class HelloRefusal:
     why: Refused
     explanation: str
     met: Met = NEVER
-    """When the acceptor met the dialer last, where that matters: the dialer knows then what it is. Only in version 2."""
+    """When the acceptor met the dialer last, where that matters: the dialer knows then what it is."""
 
     def as_error(self) -> RaftCacheError:
         match self.why:
@@ -179,7 +179,7 @@ def judge_hello(
             Refused.INCARNATION,
             f"node {theirs.node} is in its life {theirs.incarnation}, and was seen in its life {newest_incarnation}: "
             "its data directory was restored from a copy; remove the node and add it as a new one",
-            met if version >= 2 else NEVER,
+            met,
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
         return HelloRefusal(Refused.VERSION, _too_old(theirs, level))
@@ -228,8 +228,8 @@ def copy_found(node: NodeId, by: NodeId) -> str:
     """What an operator reads on a node that runs on a copy of its directory."""
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
-        "it promised since is not here. It must not vote or store under that name. At feature level 3 or later, start it again: it "
-        "sets its data aside and becomes a new node. Below, start a node on an empty directory (docs/operating/node-lost.md). "
+        "it promised since is not here. It must not vote or store under that name. Start it again: it "
+        "sets its data aside and becomes a new node (docs/operating/node-lost.md). "
         f"If it is node {by} that was started on a copy, or if more than one "
         "node ends like this: delete nothing, stop that copy, and read docs/operating/data-directories.md"
     )
@@ -251,36 +251,36 @@ _TARGET = struct.Struct("<QB")
 
 def encode_hello(hello: Hello) -> bytes:
     head = _VERSIONS.pack(hello.version_min, hello.version_max) + _TARGET.pack(hello.target, hello.purpose)
-    return head + _encode_identity(hello.identity, hello.version_max, hello.met)
+    return head + _encode_identity(hello.identity, hello.met)
 
 
 def decode_hello(payload: bytes) -> Hello:
     """Raises: `ProtocolError`, or `UnsupportedVersion` where the dialer speaks no version of ours."""
     try:
         version_min, version_max = _VERSIONS.unpack_from(payload)
-        if version_min > PROTOCOL_VERSION_MAX:
+        if version_min > PROTOCOL_VERSION_MAX or version_max < PROTOCOL_VERSION_MIN:
             raise UnsupportedVersion(
                 f"a peer speaks the protocol {version_min} to {version_max}; this release speaks "
-                f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}: upgrade this node"
+                f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}: upgrade the node with the older one"
             )
         target, number = _TARGET.unpack_from(payload, _VERSIONS.size)
-        identity, met = _decode_identity(payload, _VERSIONS.size + _TARGET.size, version_max)
+        identity, met = _decode_identity(payload, _VERSIONS.size + _TARGET.size)
         purpose = Purpose(number)
-    except (struct.error, ValueError, TypeError, AttributeError) as error:
+    except (struct.error, ValueError, TypeError, KeyError) as error:
         raise ProtocolError(f"a peer's introduction is malformed: {error}") from None
     return Hello(identity, NodeId(target), purpose, met, version_min, version_max)
 
 
 def encode_hello_reply(reply: HelloReply) -> bytes:
-    return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.version, reply.met)
+    return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.met)
 
 
 def decode_hello_reply(payload: bytes) -> HelloReply:
     """Raises: `ProtocolError`."""
     try:
         version, _ = _VERSIONS.unpack_from(payload)
-        identity, met = _decode_identity(payload, _VERSIONS.size, version)
-    except (struct.error, ValueError, TypeError, AttributeError) as error:
+        identity, met = _decode_identity(payload, _VERSIONS.size)
+    except (struct.error, ValueError, TypeError, KeyError) as error:
         raise ProtocolError(f"a peer's answer to the introduction is malformed: {error}") from None
     return HelloReply(identity, version, met)
 
@@ -302,36 +302,32 @@ def decode_refusal(payload: bytes) -> HelloRefusal:
         raise ProtocolError("a peer refused for no reason that is known here") from None
 
 
-def _encode_identity(identity: Identity, version: int, met: Met) -> bytes:
+def _encode_identity(identity: Identity, met: Met) -> bytes:
     host, port = identity.address
     name = host.encode()
     assert len(name) <= HOST_BYTES_MAX, f"a host name of {len(name)} bytes; the configuration allows {HOST_BYTES_MAX}"
     numbers = (identity.cluster, identity.node, identity.incarnation, identity.frame_bytes_max, port, len(name))
-    if version < 2:
-        return _IDENTITY.pack(*numbers) + name
     facts = {"feature_level": identity.feature_level, "life": identity.life, "met": met}
     return _IDENTITY.pack(*numbers) + name + json.dumps(facts).encode()
 
 
-def _decode_identity(payload: bytes, start: int, version: int) -> tuple[Identity, Met]:
+def _decode_identity(payload: bytes, start: int) -> tuple[Identity, Met]:
     cluster, node, incarnation, frame_bytes_max, port, size = _IDENTITY.unpack_from(payload, start)
     start += _IDENTITY.size
     end = start + size
-    if end > len(payload) or (version < 2 and end < len(payload)):
+    if end > len(payload):
         raise ValueError(f"a host name ends at byte {end} of {len(payload)}")
     if node == ANY_NODE:
         raise ValueError("a node has the id 0")
     host = payload[start:end].decode()
     identity = Identity(ClusterId(cluster), NodeId(node), incarnation, (host, port), frame_bytes_max)
-    if version < 2:
-        return identity, NEVER
     facts: dict[str, Any] = json.loads(payload[end:])
-    level = int(facts.get("feature_level", BASE))
+    level = int(facts["feature_level"])
     return replace(identity, feature_level=level, life=_met(facts, "life")), _met(facts, "met")
 
 
 def _met(facts: dict[str, Any], key: str) -> Met:
-    number, log, votes = facts.get(key, NEVER)
+    number, log, votes = facts[key]
     return int(number), int(log), int(votes)
 
 

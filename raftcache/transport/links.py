@@ -122,7 +122,7 @@ class Link:
         self._ping_pending = False
         self._too_large_reported = 0
         self._told: tuple[int, int] | None = None
-        """How far the peer knows this node's disk to be; None: it does not ask (release 0.1.0)."""
+        """How far the peer knows this node's disk to be; None until it has been told."""
         self._twin_since_ns = 0
         """Since when the peer refuses this node because it hears another of its name; 0: it does not."""
         self._closed = False
@@ -430,7 +430,7 @@ class Link:
             local.seen(theirs)
         elif self.node == ANY_NODE and same_cluster(local.identity, theirs):
             local.handler.on_found(theirs.node, theirs.address)
-        if member and reply.version >= 2:
+        if member:
             self._told = local.durable()
             connection.write_frame(FrameType.DURABLE, DURABLE.pack(*self._told))
         self._waiting.fail_unsendable(

@@ -158,7 +158,7 @@ class Heard(Protocol):
     """A connection on which a node speaks to this one."""
 
     life: int
-    """0: not known (release 0.1.0)."""
+    """The life in which the node speaks; 0 if it has not begun one."""
     asked_at_bytes: int
     """How much the node had said when another life of it asked to be let in; -1: none has."""
 

@@ -51,15 +51,12 @@ class ShardMapResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     ANSWERED_BY_FIELD_NUMBER: _builtins.int
-    HAS_NAMESPACES_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """Grows with every change of the table. The table with the greater epoch is the newer one."""
     cluster: _builtins.int
     """The cluster's id; never changes. A different one means that the address leads to another cluster."""
     answered_by: _builtins.int
     """The node that answered."""
-    has_namespaces: _builtins.bool
-    """Whether all nodes know namespaces. Send no `namespace` without it: release 0.1 ignores the field."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardRoute]:
         """Every shard that owns slots, in the order of their ids."""
@@ -76,11 +73,10 @@ class ShardMapResponse(_message.Message):
         shards: _abc.Iterable[Global___ShardRoute] | None = ...,
         nodes: _abc.Iterable[Global___NodeAddress] | None = ...,
         answered_by: _builtins.int = ...,
-        has_namespaces: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "cluster", b"cluster", "epoch", b"epoch", "has_namespaces", b"has_namespaces", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "cluster", b"cluster", "epoch", b"epoch", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ CLUSTER = 17237436991929493444
 
 def small_cluster() -> admin_pb2.GetClusterResponse:
     """Three nodes, the catalog and one shard; healthy."""
-    cluster = admin_pb2.GetClusterResponse(cluster=CLUSTER, epoch=3, failure_tolerance=1, healthy=True, feature_level=2)
+    cluster = admin_pb2.GetClusterResponse(cluster=CLUSTER, epoch=3, failure_tolerance=1, healthy=True, feature_level=1)
     for number, (node, name) in enumerate(((A, "n1"), (B, "n2"), (C, "n3"))):
         cluster.nodes.add(
             node=node,

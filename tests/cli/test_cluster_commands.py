@@ -6,7 +6,6 @@ import threading
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli import replicas
 from raftcache.cli.exits import Exit
 from raftcache.errors import (
     Corruption,
@@ -32,7 +31,7 @@ def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) 
     """And shows nodes, shards and how many may fail."""
     result = run("status", "--endpoint", admin.address)
     assert Exit.OK == result.exit_code
-    assert f"cluster {CLUSTER}: healthy; any 1 more node may fail; feature level 2" in result.stdout
+    assert f"cluster {CLUSTER}: healthy; any 1 more node may fail; feature level 1" in result.stdout
     assert "catalog  n1" in result.stdout
     assert "n1 n2 n3" in result.stdout
 
@@ -55,15 +54,15 @@ def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin)
     assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
     admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
     heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
-    assert heading.endswith("feature level 2; heal off; read-leases on")
+    assert heading.endswith("feature level 1; heal off; read-leases on")
 
 
 def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:
     """Who does not answer, who is behind, who learns, what waits."""
     (cluster,) = admin.clusters
     cluster.healthy, cluster.failure_tolerance = False, 0
-    cluster.problems.append("node n3 does not answer")
-    cluster.notices.append("node n1: a certificate expires")
+    cluster.findings.add(severity="problem", text="node n3 does not answer")
+    cluster.findings.add(severity="notice", text="node n1: a certificate expires")
     cluster.nodes[2].alive = False
     shard = cluster.shards[1]
     shard.leader, shard.change, shard.failure_tolerance = 0, "move, waits", -1
@@ -127,6 +126,7 @@ def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin
     """A thousand lines about one disk would hide the line that says which. In JSON each shard has its own."""
     problems = [*(f"shard {shard} refuses writes: the disk is full on n1" for shard in range(1024)), "node n1: no room"]
     admin.clusters[0].problems.extend(problems)
+    admin.clusters[0].findings.extend(admin_pb2.Finding(severity="problem", text=text) for text in problems)
     said = run("status", "--endpoints", admin.address).stdout
     assert said.endswith(
         "problems:\n  shard 0 refuses writes: the disk is full on n1 (and 1023 more shards)\n  node n1: no room\n"
@@ -389,47 +389,6 @@ def test_each_change_of_a_replica_is_asked_for_as_named(
     assert (Exit.OK, "will change\n") == (result.exit_code, result.stdout)
     number = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}")
     assert [admin_pb2.ChangeReplicasRequest(shard=1, action=number, dry_run=True, **request_)] == admin.changes
-
-
-def changing(*changes: str) -> list[admin_pb2.GetClusterResponse]:
-    """The cluster while shard 1 changes; then without n3 in it."""
-    clusters = []
-    for change in changes:
-        clusters.append(small_cluster())
-        clusters[-1].shards[1].change = change
-    done = small_cluster()
-    del done.shards[1].replicas[2]
-    return [*clusters, done]
-
-
-def test_a_wait_says_what_it_waits_for_until_it_is_done(
-    run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """On standard error, each reason once; and survives a node that does not answer for a moment."""
-    monkeypatch.setattr(replicas, "POLL_SECONDS", 0.001)
-    admin.clusters = [small_cluster(), *changing("goes; waits for x", "goes; waits for x", "goes; waits for y")]
-    result = run("shard", "replicas", "remove", "1", "n3", "--wait", "--endpoint", admin.address)
-    assert (Exit.OK, "will change\ndone\n") == (result.exit_code, result.stdout)
-    assert "shard 1: goes; waits for x\nshard 1: goes; waits for y\n" == result.stderr
-
-
-def test_a_wait_that_is_over_says_what_is_missing(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Exit code 4: the cluster goes on with it."""
-    monkeypatch.setattr(replicas, "POLL_SECONDS", 0.001)
-    admin.clusters = changing("goes; waits for x")[:1]
-    arguments = ("shard", "replicas", "remove", "1", "n3", "--wait", "--timeout", "500ms")
-    result = run(*arguments, "--endpoint", admin.address)
-    assert Exit.UNAVAILABLE == result.exit_code
-    assert "is not done after 0.5 s: goes; waits for x" in result.stderr
-
-
-def test_a_change_that_was_undone_meanwhile_is_no_success(run: Run, admin: FakeAdmin) -> None:
-    """No change is under way any more, and the replica is still there."""
-    result = run("shard", "replicas", "remove", "1", "n3", "--wait", "--endpoint", admin.address)
-    assert Exit.FAILURE == result.exit_code
-    assert "is not as asked" in result.stderr
-    for action, nodes in (("add", ("n3",)), ("promote", ("n3",))):
-        assert Exit.OK == run("shard", "replicas", action, "1", *nodes, "--wait", "--endpoint", admin.address).exit_code
 
 
 def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:

@@ -137,13 +137,13 @@ def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
     assert "secret-" not in str(files)
 
 
-def test_a_bundle_of_an_older_release_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path) -> None:
-    """Its status is there, without the key that it quotes."""
-    admin.clusters[0].problems.append("the record under b'secret' is damaged")
+def test_a_bundle_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path) -> None:
+    """A part that the node does not give is named, and the other parts are there."""
+    admin.clusters[0].findings.add(severity="problem", text="a record is damaged")
     done = run("support", "bundle", str(tmp_path / "b.zip"), "--endpoints", admin.address, "-ojson")
     assert "events" in json.loads(done.stdout)["missing"]
     with ZipFile(tmp_path / "b.zip") as archive:
-        assert b"under <hidden> is" in archive.read("status.txt")
+        assert b"a record is damaged" in archive.read("status.txt")
 
 
 @pytest.mark.parametrize(("option", "hint"), [("--event=leader_elect", "leader_elected"), ("--since=noon", "10m")])

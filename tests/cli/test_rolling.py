@@ -29,6 +29,10 @@ def upgraded(count: int) -> Cluster:
     return cluster
 
 
+def changes_of_level(admin: FakeAdmin) -> list[object]:
+    return [change for change in admin.changes if not isinstance(change, admin_pb2.RecordRollRequest)]
+
+
 def test_next_host_waits_for_a_second_look_at_the_last() -> None:
     """A node that answers once may be in a crash loop, or not connected to its leaders."""
     rotation = Rotation(upgraded(0), VERSION)
@@ -99,15 +103,6 @@ def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
     assert [Wait("n3 is catching up"), Restart("n3")] == [rotation.step(upgraded(2)) for _ in range(2)]
 
 
-def test_silence_out_of_turn_is_no_restart() -> None:
-    """Of a node that does not say when it started: it may only have been cut off."""
-    rotation, silent = Rotation(small_cluster(), ""), small_cluster()
-    assert Restart("n1") == rotation.step(small_cluster())
-    silent.nodes[0].alive = silent.nodes[2].alive = False
-    rotation.step(silent)
-    assert ["n2", "n3"] == rotation.pending()
-
-
 def test_host_has_restarted_when_all_its_nodes_have() -> None:
     """Silence is no restart, of a node that says when it started."""
 
@@ -124,17 +119,6 @@ def test_host_has_restarted_when_all_its_nodes_have() -> None:
     assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, Restart)]
 
 
-def test_older_node_must_catch_up_with_what_it_missed_during_its_command() -> None:
-    """It does not say when it started, and nobody looked while it was down."""
-    rotation = Rotation(small_cluster(), "")
-    assert Restart("n1") == rotation.step(small_cluster())
-    rotation.on_command_ended()
-    behind = small_cluster()
-    shard = behind.shards[1]
-    shard.commit_index = shard.replicas[1].match_index = shard.replicas[2].match_index = 5_000
-    assert [Wait("n1 is catching up")] * 2 == [rotation.step(behind), rotation.step(behind)]
-
-
 def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     run: Run, admin: FakeAdmin, tmp_path: Path
 ) -> None:
@@ -143,7 +127,7 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     result = run("upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
     assert Exit.OK == result.exit_code
     assert "n1\nn2\nn3\n" == (tmp_path / "ran").read_text()
-    assert [admin_pb2.RaiseFeatureLevelRequest()] == admin.changes
+    assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
 
 
 def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
@@ -158,7 +142,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     ("words", "code", "said"),
     [
         (["--to", "latest"], Exit.USAGE, "is no release"),
-        (["--to", "0.1.1"], Exit.PRECONDITION, "choose 0.2.0 or newer"),
+        (["--to", "0.1.1"], Exit.PRECONDITION, "choose 0.4.0 or newer"),
         (["--run", "true"], Exit.USAGE, "must contain {host}"),
         (["--run", "false {host}"], Exit.FAILURE, "`false n1` ended with status 1"),
     ],
@@ -166,13 +150,12 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
 def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: Exit, said: str) -> None:
     """The level stays."""
     result = run("upgrade", *words, "--endpoint", admin.address)
-    assert (code, []) == (result.exit_code, admin.changes)
+    assert (code, []) == (result.exit_code, changes_of_level(admin))
     assert said in result.stderr
 
 
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
     """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
-    admin.clusters[0].feature_level = 3
     assert Exit.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
     assert admin_pb2.ROLL_STATE_PAUSED == admin.changes[-1].state
     admin.error = PreconditionFailed("operation 7 was cancelled")

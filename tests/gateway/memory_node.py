@@ -113,7 +113,7 @@ class MemoryNode:
         else:
             command: Command | PutRun = Command(operation, request.slot, request.stamp)
             if request.stamp is not None and isinstance(operation, PutMany):
-                command = run_of(operation, request.stamp, by_column=True)
+                command = run_of(operation, request.stamp)
             data = encode_batch([command], proposed_ms=0)
             results = machine.apply(Index(machine.applied_index + 1), Term(1), data)
             (result,) = deal_out(results, [request], shard)

@@ -38,7 +38,7 @@ class Caller:
         return answer
 
 
-@pytest.mark.parametrize("metadata", [{}, TAKES_MORE, {"user-agent": "raftcache-python/0.1.0"}])
+@pytest.mark.parametrize("metadata", [{}, TAKES_MORE])
 def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str | bytes]) -> None:
     """It was applied, and its caller is told so. Values that do not fit are left out, each with a word."""
     caller = Caller(metadata)

@@ -20,7 +20,6 @@ from faults.history import Json, Op, write_history
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client import AsyncClient
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import NEWEST
 from tests.support import releases
 from tests.support.cluster import Cluster, running, wait_until
 from tests.support.operator import operate
@@ -126,7 +125,7 @@ def go_through(cluster: Cluster, workers: Workers) -> None:
 @pytest.mark.long
 async def test_workers_see_no_error_while_a_cluster_grows_heals_shrinks_and_is_upgraded(tmp_path: Path) -> None:
     """At the client's default timeout; an unknown outcome is an error too. Reads are linearizable, increments count once."""
-    with running(tmp_path, shards=8, release=releases.wheel("0.2.0")) as cluster:
+    with running(tmp_path, shards=8) as cluster:
         workers = Workers(cluster.endpoints)
         async with asyncio.TaskGroup() as tasks:
             for worker in range(WORKERS):
@@ -138,7 +137,7 @@ async def test_workers_see_no_error_while_a_cluster_grows_heals_shrinks_and_is_u
     write_history(tmp_path / "history.jsonl", workers.history)
     assert [] == workers.errors
     assert dict.fromkeys(("n1", "n3", "n5"), releases.NEXT) == {node.name: node.version for node in info.nodes}
-    assert (NEWEST, 1) == (info.feature_level, info.failure_tolerance)
+    assert (releases.NEXT_LEVEL, 1) == (info.feature_level, info.failure_tolerance)
     assert f"upgrade to {releases.NEXT}" in history
     ops = sorted(workers.history, key=lambda op: op.start_ns)
     checks = {"register": check_register, "counter": check_counter}

@@ -69,7 +69,7 @@ def _newer(node: Node, neighbour: Node, old: Path) -> None:
     path = node.data / "identity.json"
     facts = json.loads(path.read_text())
     del facts["crc32c"]
-    facts["format_version"] = 99
+    facts["feature_level"] = 99
     facts["crc32c"] = crc32c(json.dumps(facts, sort_keys=True).encode())
     path.write_text(json.dumps(facts))
 

@@ -21,6 +21,7 @@ from raftcache.kv.codec import (
     encode_outcome,
     encode_result,
     run_of,
+    time_of_day_of,
 )
 from raftcache.kv.limits import INTEGER_MAX
 from raftcache.kv.operations import (
@@ -69,7 +70,7 @@ def test_neighbours_of_one_session_survive_their_bytes() -> None:
 
 def test_puts_by_column_survive_their_bytes() -> None:
     """Between others, with one stamp for all; the stamp stays that of the first."""
-    run = run_of(PutMany([b"a", b"bb"], [b"", b"1"]), SessionStamp(7, 5, 2), by_column=True)
+    run = run_of(PutMany([b"a", b"bb"], [b"", b"1"]), SessionStamp(7, 5, 2))
     batch = [
         Command(Put(b"k", b"v"), slot_of(b"k")),
         run,
@@ -150,7 +151,7 @@ def test_damaged_batches_are_refused_or_are_other_batches(commands: list[Command
         proposed_ms, decoded = decode_batch(data)
     except (MalformedBytes, UnsupportedVersion):
         return
-    assert data == encode_batch(decoded, proposed_ms=proposed_ms)
+    assert data == encode_batch(decoded, proposed_ms=proposed_ms, time_of_day=time_of_day_of(data))
 
 
 @given(OPERATIONS, st.data())
@@ -234,20 +235,20 @@ def test_a_result_that_fits_no_field_cannot_be_encoded() -> None:
         encode_result(IncrementResult(Revision(1), 2**63))
 
 
-def test_the_bytes_of_version_1_stay_what_they_are() -> None:
+def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
     """Batches of this release are in logs; a change of these bytes needs a new version."""
     commands = [
         Command(Put(b"k", b"v"), Slot(0x1234), SessionStamp(1, 2, 3)),
         Command(Put(b"k", b"", namespace=1, ttl_ms=2, lease=3), Slot(-1)),
     ]
     expected = (
-        "01" "0000000000000005" "00000002"
+        "02" "0000000000000005" "00000002" "0000000000000006" "0000000000000007"
         "01" "80" "1234" "0001" "00000001"
         "0000000000000001" "0000000000000002" "0000000000000003" "6b" "76"
         "01" "40" "ffff" "0001" "00000000"
         "00000001" "0000000000000002" "0000000000000003" "6b"
     )  # fmt: skip
-    assert expected == encode_batch(commands, proposed_ms=5).hex()
+    assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7)).hex()
     assert "01010100000000000000ff" == encode_result(WriteResult(255)).hex()  # type: ignore[arg-type]
 
 

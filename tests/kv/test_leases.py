@@ -8,7 +8,6 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
-from raftcache.feature_level import CACHE
 from raftcache.kv.changes import Change, ChangeKind
 from raftcache.kv.codec import decode_operation, decode_result, encode_operation, encode_result
 from raftcache.kv.layout import decode_record
@@ -285,8 +284,7 @@ def test_the_queue_of_a_lock_is_bounded() -> None:
     ],
 )
 def test_bad_input_is_refused(operation: Operation) -> None:
-    """And none of these reaches a cluster with older nodes."""
-    assert CACHE == operation.feature_level()
+    """The state machine refuses each of these with a reason that blames the request."""
     assert Shard().refused(operation).reason in ("INVALID_REQUEST", "VALUE_TOO_LARGE", "CROSS_SLOT")
 
 

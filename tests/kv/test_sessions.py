@@ -445,7 +445,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
         assert isinstance(expected[-1], SessionResult)
         assert len(puts) == one_by_one.machine._sessions._sessions[expected[-1].session].used_position
         assert expected == spread(found)
-        run = run_of(PutMany([put.key for put in puts], [put.value for put in puts]), stamps[0], by_column=True)
+        run = run_of(PutMany([put.key for put in puts], [put.value for put in puts]), stamps[0])
         assert expected == spread(by_column.apply(encode_batch([run, opening], proposed_ms=0)))
     contents = [dict(shard.records.scan(b"", None)) for shard in shards]
     assert contents[0] == contents[1] == contents[2]

@@ -7,7 +7,6 @@ import pytest
 
 from raftcache.edge.handlers import Refusal
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed, RaftCacheError
-from raftcache.feature_level import BASE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.kv_service import KvService
 from raftcache.gateway.routes import DirectoryRoutes
@@ -244,14 +243,6 @@ def test_a_silent_shard_holds_up_no_other() -> None:
     nodes.hold_calls = lambda call: call.kind == KIND_NAMESPACES
     nodes.tick(20)
     assert [] == nodes.held
-
-
-def test_namespaces_wait_for_the_feature_level() -> None:
-    """An older release could not apply their entries."""
-    nodes = Nodes(1, init=False)
-    nodes.init(1, feature_level=BASE)
-    with pytest.raises(PreconditionFailed, match="raftcache upgrade"):
-        administer(nodes, nodes.lead().administration.namespaces.create("ours", NamespaceChange()))
 
 
 @pytest.mark.parametrize(

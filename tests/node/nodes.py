@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.feature_level import NEWEST
+from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.limits import CEILINGS, KvLimits
 from raftcache.kv.operations import Get, LeaseOperation, Operation, Put, SessionStamp
@@ -449,7 +449,7 @@ class Nodes:
         node.start()
         return node
 
-    def init(self, shards: int, *, feature_level: int = NEWEST) -> Directory:
+    def init(self, shards: int, *, feature_level: int = BASE) -> Directory:
         """All nodes become one cluster."""
         entries = [node.host.entry for node in self if node.host is not None]
         plan = first_directory(ClusterId(77), entries, shards, feature_level=feature_level)

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
-from raftcache.feature_level import CACHE
 from raftcache.kv.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.kv.operations.restore import SavedKey
 from raftcache.kv.position import Position
@@ -157,16 +156,13 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: Nodes) -> None:
 
 
 def test_only_a_new_cluster_takes_a_restore(nodes: Nodes) -> None:
-    """Not one with clients' keys, with another backup's, or with older nodes."""
+    """Not one with clients' keys, or with another backup's."""
     nodes.put(nodes.lead(), b"k")
     with pytest.raises(PreconditionFailed, match="holds keys"):
         begin(nodes)
     begin(other := Nodes(1))
     with pytest.raises(PreconditionFailed, match="another backup"):
         begin(other, BACKUP + 1)
-    (old := Nodes(1, init=False)).init(1, feature_level=CACHE)
-    with pytest.raises(PreconditionFailed, match="raftcache upgrade"):
-        begin(old)
 
 
 def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: Nodes) -> None:

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
-from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ShardId, Slot
 from raftcache.kv.operations import SetOwnership, WriteResult
 from raftcache.node.api import ClusterInfo
@@ -117,11 +116,8 @@ def test_founder_without_room_on_its_disk_waits_for_it() -> None:
 
 
 def test_shard_that_cannot_be_is_refused() -> None:
-    """Too early for the nodes' releases, on nobody, or twice on one node."""
+    """On nobody, or twice on one node."""
     entries = [DirectoryNode(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
-    early = first_directory(ClusterId(7), entries, 1, feature_level=BASE)
-    with pytest.raises(PreconditionFailed, match="raftcache upgrade"):
-        with_new_shard(early, NEW, [NodeId(1)])
     directory = first_directory(ClusterId(7), entries, 1)
     for on in ([], [1, 1], [1, 9]):
         with pytest.raises(InvalidRequest, match="different nodes"):

@@ -7,7 +7,6 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.kv.footprint import record_footprint
 from raftcache.kv.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
@@ -16,7 +15,7 @@ from raftcache.kv.operations import GetResult, OpenSession, Result, SessionResul
 from raftcache.kv.slots import slot_of
 from raftcache.node.answers import wrap_error
 from raftcache.node.comparison import _VERDICT, COMPARE_EVERY_TICKS, COMPARE_TIMEOUT_NS, state_of_majority
-from raftcache.node.kinds import KIND_COMPARE_TABLES
+from raftcache.node.kinds import KIND_COMPARE
 from raftcache.node.settings import MS
 from tests.node.nodes import SHARD, TIMEOUT_NS, Call, Node, Nodes, administer
 
@@ -116,14 +115,6 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
     assert "snapshot_installed" in wrong.observer.names()
 
 
-def test_older_feature_level_is_asked_the_older_question() -> None:
-    """Replicas of 0.2.0 are still compared during an upgrade."""
-    nodes = Nodes(3, init=False)
-    nodes.init(1, feature_level=CACHE)
-    nodes.hold_calls = lambda call: call.kind == KIND_COMPARE_TABLES
-    nodes.until(agree(nodes), "the replicas to agree", 2 * ROUND)
-
-
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""
     nodes, leader, followers = written()
@@ -211,16 +202,16 @@ def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
     nodes.until(nodes.level, "the new state")
 
 
-@pytest.mark.parametrize("earlier_release", [True, False])
-def test_no_answer_is_no_agreement(earlier_release: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that is silent, or of 0.1.0, which does not know the question, is unknown; the others are still compared."""
+@pytest.mark.parametrize("with_error", [True, False])
+def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that is silent, or answers with an error, is unknown; the others are still compared."""
     nodes, leader, followers = written()
     silent = followers[0].node
 
     def hold(call: Call) -> bool:
-        if call.kind != KIND_COMPARE_TABLES or call.target != silent:
+        if call.kind != KIND_COMPARE or call.target != silent:
             return False
-        if earlier_release:
+        if with_error:
             call.answer(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {call.kind}")))
         return True
 

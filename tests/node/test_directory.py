@@ -1,7 +1,6 @@
 """The directory as a document, and which changes of it are allowed."""
 
 import itertools
-import json
 from dataclasses import replace
 
 import pytest
@@ -9,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, UnsupportedVersion
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.kv.slots import SLOT_COUNT
 from raftcache.node.cluster_changes import ReplicaChange
@@ -89,22 +88,6 @@ def test_directory_of_a_newer_release_is_refused() -> None:
     data = replace(directory(), feature_level=NEWEST + 1).encode()
     with pytest.raises(UnsupportedVersion, match="upgrade"):
         Directory.decode(data, 1)
-
-
-def test_directory_is_written_as_the_feature_level_says() -> None:
-    """At the first level byte for byte as releases 0.1.0 and 0.1.1 write it, without what they do not know."""
-    change = {"action": "add", "incoming": 10, "outgoing": 0}
-    for level, kept, more in (
-        (BASE, change, set()),
-        (NEWEST, {"kind": "replicas", "id": 1} | change, {"next_change", "settings"}),
-    ):
-        made = changed(replace(directory(), feature_level=level), "add", 4)
-        document = json.loads(made.encode())
-        assert kept == document["shards"][1]["change"]
-        assert {"format", "cluster", "next_replica", "session_limits", "nodes", "shards"} | more == document.keys()
-        read = Directory.decode(made.encode(), 1)
-        assert read.encode() == made.encode()
-        assert (level == NEWEST) is (read == made), "below, changes have no ids"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.feature_level import CACHE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.kv.operations import SYSTEM_NAMESPACE, Scan, ScanResult
 from raftcache.node import shared_document, stored_document
@@ -104,16 +103,10 @@ def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch:
     assert 2 + min(4, missed + 1) == len(stored(leader))
 
 
-def test_patches_begin_with_their_feature_level() -> None:
-    """Until then catalog and file hold the whole document. Afterwards a node without its file reads base and patches."""
-    nodes = Nodes(1, init=False)
-    nodes.init(1, feature_level=CACHE)
-    node = nodes.lead(CATALOG)
+def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
+    """A node that cannot use its file builds the directory from the catalog's base document and patches."""
+    node = Nodes(1).lead(CATALOG)
     grow(node, 400)
-    assert {DIRECTORY_KEY: grow(node).encode()} == stored(node)
-    assert not node.disk.exists(f"{DATA}/directory.patch")
-    node.engine.shared_directory.update(lambda directory: replace(directory, feature_level=NEWEST), lambda _: None)
-    nodes.tick()
     grow(node)
     last = grow(node)
     assert b"" == stored(node)[DIRECTORY_KEY]

@@ -1,6 +1,5 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
-from raftcache.feature_level import EVENT_COPIES, NEWEST
 from raftcache.node.event_copies import EventCopies, keepers
 from raftcache.node.kinds import KIND_KEEP_EVENTS
 from raftcache.node.status import cluster_info, local_status
@@ -13,9 +12,9 @@ from tests.node.nodes import CATALOG, SHARD, Call, Node, Nodes, administer
 class Journals:
     """Four nodes with journals; three of them are keepers."""
 
-    def __init__(self, level: int = NEWEST, bytes_max: int = BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = BYTES_MAX) -> None:
         self.nodes = Nodes(4, init=False)
-        kept = keepers(self.nodes.init(1, feature_level=level))
+        kept = keepers(self.nodes.init(1))
         self.keepers = [self.nodes[node] for node in kept]
         (self.other,) = set(self.nodes) - set(self.keepers)
         self.of: dict[Node, Journal] = {}
@@ -94,14 +93,6 @@ def test_full_journals_come_to_rest() -> None:
             )
         assert journals.copy()
     assert [] == journals.copy(6)
-
-
-def test_below_their_feature_level_events_are_listed_but_not_copied() -> None:
-    """The upgrade itself is worth watching."""
-    journals = Journals(EVENT_COPIES - 1)
-    journals.of[journals.other].record("node_started", {})
-    assert [] == journals.copy()
-    assert 1 == len(journals.ask(journals.keepers[0])[0])
 
 
 def test_elections_say_why() -> None:

@@ -2,14 +2,12 @@
 
 import pytest
 
-from raftcache.errors import StorageFull, UnsupportedVersion
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.kv.operations import Get, GetResult, Put, PutMany, SessionStamp, TimeToLive, TtlKind
-from raftcache.kv.slots import SHARD_WIDE
-from raftcache.node.api import Consistency, Request
+from raftcache.errors import StorageFull
+from raftcache.kv.operations import Get, GetResult, Put, PutMany, TimeToLive, TtlKind
+from raftcache.node.api import Consistency
 from raftcache.node.expiry import REMOVALS_PER_TICK
 from raftcache.node.kinds import KIND_TIME
-from tests.node.nodes import SHARD, Asked, Node, Nodes, administer
+from tests.node.nodes import SHARD, Asked, Node, Nodes
 
 KEY = b"k"
 HOUR_MS = 3_600_000
@@ -230,21 +228,10 @@ def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: No
     assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
 
 
-def test_ttl_waits_for_the_feature_level_which_sets_the_clock() -> None:
-    """Also a batch under a session, which takes another way."""
-    nodes = Nodes(3, init=False)
-    nodes.init(1, feature_level=BASE)
+def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
+    """The time of a new shard begins at the time of day."""
+    nodes = Nodes(3)
     leader = nodes.lead()
-    nodes.put(leader, KEY)
-    assert isinstance(nodes.ask(leader, Put(KEY, b"", ttl_ms=1)).result, UnsupportedVersion)
-    run = Asked(
-        Request(None, PutMany([KEY], [b""], 1), SHARD_WIDE, 1 << 62, SHARD, SessionStamp(1, 1, 1), here_only=True)
-    )
-    leader.engine.submit([run.request], run)
-    nodes.run()
-    assert isinstance(run.result, UnsupportedVersion)
-    administer(nodes, leader.administration.raise_feature_level())
-    nodes.until(lambda: {NEWEST} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert 0 == late_ms(nodes, put(nodes, HOUR_MS) + HOUR_MS)
     machine = nodes.lead().replica().machine
     assert machine is not None

@@ -1,32 +1,31 @@
-"""Nodes of two releases in one cluster: it uses only what both know, until an operator says that the upgrade is done."""
+"""Nodes of two releases in one cluster: it uses only what both know, until an operator says that the upgrade is done.
+
+The newer release is made up: it is this tree with one more feature level.
+"""
 
 from typing import Any
 
 import pytest
 
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE, NEWEST, NUMBERED_PUTS
-from raftcache.ids import ClusterId, Index, NodeId, Revision
-from raftcache.kv.codec import PutRun, decode_batch
+from raftcache.feature_level import BASE
+from raftcache.ids import ClusterId, NodeId
 from raftcache.kv.operations import (
-    OpenSession,
     Put,
-    PutMany,
-    PutManyResult,
-    SessionResult,
-    SessionStamp,
     Transaction,
     WriteResult,
 )
 from raftcache.kv.operations.operation import TAGS
-from raftcache.kv.slots import SHARD_WIDE
-from raftcache.node.api import ClusterInfo, NodeInfo, Request
+from raftcache.node.api import ClusterInfo, NodeInfo
 from raftcache.node.directory import Directory, DirectoryNode, first_directory, with_feature_level
 from raftcache.node.kinds import KIND_REQUIRE_LEVEL
 from raftcache.node.questions import Questions
 from raftcache.node.status import level_refusals
 from raftcache.storage.data_directory import DataDirectory
-from tests.node.nodes import DATA, SHARD, Asked, Node, Nodes, administer
+from tests.node.nodes import DATA, Node, Nodes, administer
+from tests.support.releases import NEXT_LEVEL
+
+pytestmark = pytest.mark.usefixtures("next_level")
 
 
 @pytest.fixture
@@ -54,22 +53,10 @@ def test_level_is_raised_once_and_everywhere(nodes: Nodes) -> None:
     assert {BASE} == {required(node) for node in nodes}
     assert "would be raised" in raise_level(nodes, dry_run=True)
     assert {BASE} == {required(node) for node in nodes}
-    assert f"level {NEWEST} now" in raise_level(nodes)
-    assert {NEWEST} == {required(node) for node in nodes}
-    nodes.until(lambda: {NEWEST} == {node.engine.feature_level for node in nodes}, "all to know the level")
+    assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
+    assert {NEXT_LEVEL} == {required(node) for node in nodes}
+    nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert "nothing to do" in raise_level(nodes, 2)
-
-
-def test_builds_are_told_from_their_level_on(nodes: Nodes) -> None:
-    """The status of a cluster that may still have older nodes carries nothing new between them."""
-
-    def builds() -> set[str]:
-        return {node.build for node in administer(nodes, nodes[1].administration.cluster()).nodes}
-
-    assert {""} == builds()
-    raise_level(nodes)
-    nodes.until(lambda: {NEWEST} == {node.engine.feature_level for node in nodes}, "all to know the level")
-    assert {"interpreted"} == builds()
 
 
 def test_node_that_is_down_holds_the_level(nodes: Nodes) -> None:
@@ -80,7 +67,7 @@ def test_node_that_is_down_holds_the_level(nodes: Nodes) -> None:
     assert {BASE} == {required(node) for node in nodes}
     nodes[3].start()
     nodes.run()
-    assert f"level {NEWEST} now" in raise_level(nodes)
+    assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
 def test_node_that_has_just_started_is_waited_for(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +81,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: Nodes, monkeypatch: pyt
         return await ask(self, node, kind, document)
 
     monkeypatch.setattr(Questions, "ask", refused_at_first)
-    assert f"level {NEWEST} now" in raise_level(nodes)
+    assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
 def test_node_that_cannot_promise_holds_the_level(nodes: Nodes) -> None:
@@ -104,48 +91,27 @@ def test_node_that_cannot_promise_holds_the_level(nodes: Nodes) -> None:
         raise_level(nodes)
     nodes.hold_calls = lambda call: False
     assert {BASE} == {node.engine.feature_level for node in nodes}
-    assert f"level {NEWEST} now" in raise_level(nodes)
+    assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
-class NewPut(Put):
-    """An operation that this release brings."""
-
-    def feature_level(self) -> int:
-        return NEWEST
-
-
+@pytest.mark.interpreted
 def test_new_operation_waits_for_its_level(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replicas of an older release would stop at it. A transaction that holds it is refused as well."""
+
+    class NewPut(Put):
+        """An operation that this release brings."""
+
+        def feature_level(self) -> int:
+            return NEXT_LEVEL
+
     monkeypatch.setitem(TAGS, NewPut, TAGS[Put])
     for operation in (NewPut(b"k", b"v"), Transaction(then=(NewPut(b"k", b"v"),))):
         refusal = nodes.ask(nodes[1], operation).result
         assert isinstance(refusal, UnsupportedVersion), f"{operation} was taken"
         assert "raftcache upgrade" in refusal.message
     raise_level(nodes)
-    nodes.until(lambda: {NEWEST} == {node.engine.feature_level for node in nodes}, "all to know the level")
+    nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert isinstance(nodes.ask(nodes[1], NewPut(b"k", b"v")).result, WriteResult)
-
-
-@pytest.mark.parametrize("level", [BASE, NUMBERED_PUTS])
-def test_puts_of_a_session_stand_in_the_log_as_all_nodes_know_them(level: int) -> None:
-    """An older release knows them one by one only."""
-    nodes = Nodes(3, init=False)
-    nodes.init(1, feature_level=level)
-    leader = nodes.lead()
-    session = nodes.ask(leader, OpenSession()).result
-    assert isinstance(session, SessionResult)
-    stamp = SessionStamp(session.session, 1, 1)
-    asked = Asked(
-        Request(None, PutMany([b"a", b"b"], [b"1", b"2"]), SHARD_WIDE, 10**15, shard=SHARD, stamp=stamp, here_only=True)
-    )
-    leader.engine.submit([asked.request], asked)
-    nodes.run()
-    assert PutManyResult(Revision(2), 2) == asked.result
-    log = leader.replica().log
-    (entry,) = log.entries(log.last_index(), Index(log.last_index() + 1), 1 << 20)
-    (run,) = decode_batch(entry.data)[1]
-    assert isinstance(run, PutRun)
-    assert run.by_column is (level >= NUMBERED_PUTS)
 
 
 def test_release_promises_no_level_that_it_does_not_know(nodes: Nodes) -> None:
@@ -153,16 +119,16 @@ def test_release_promises_no_level_that_it_does_not_know(nodes: Nodes) -> None:
     host = nodes[1].host
     assert host is not None
     with pytest.raises(UnsupportedVersion, match="upgrade it"):
-        administer(nodes, Questions(host).ask(nodes[3].node, KIND_REQUIRE_LEVEL, {"level": NEWEST + 1}))
+        administer(nodes, Questions(host).ask(nodes[3].node, KIND_REQUIRE_LEVEL, {"level": NEXT_LEVEL + 1}))
     assert required(nodes[3]) == BASE
 
 
 def test_node_of_an_older_release_holds_the_level() -> None:
     """It is named with its release."""
     info = ClusterInfo(ClusterId(7), 1, feature_level=BASE)
-    for number, (version, level) in enumerate((("0.2.0", NEWEST), ("0.1.0", BASE)), 1):
+    for number, (version, level) in enumerate((("0.5.0", NEXT_LEVEL), ("0.4.0", BASE)), 1):
         info.nodes.append(NodeInfo(number, f"n{number}", "", "", "", True, version, feature_level=level))  # type: ignore[arg-type]
-    assert ["node n2 (2) runs release 0.1.0: upgrade it"] == level_refusals(info, NEWEST)
+    assert ["node n2 (2) runs release 0.4.0: upgrade it"] == level_refusals(info, NEXT_LEVEL)
 
 
 def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
@@ -170,9 +136,9 @@ def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
     entries = [DirectoryNode(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
     directory = first_directory(ClusterId(7), entries, 1, feature_level=BASE)
     with pytest.raises(Unavailable, match="joined meanwhile"):
-        with_feature_level(directory, NEWEST, promised={entries[0].node})
-    raised = with_feature_level(directory, NEWEST, promised=set(directory.nodes))
-    assert NEWEST == Directory.decode(raised.encode(), 2).feature_level
+        with_feature_level(directory, NEXT_LEVEL, promised={entries[0].node})
+    raised = with_feature_level(directory, NEXT_LEVEL, promised=set(directory.nodes))
+    assert NEXT_LEVEL == Directory.decode(raised.encode(), 2).feature_level
     assert raised is with_feature_level(raised, BASE, promised=set()), "it never falls"
 
 
@@ -185,12 +151,13 @@ def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: Nodes) 
     raise_level(nodes)
     assert required(absent) == BASE
     administer(nodes, nodes[1].administration.node_join(absent.address))
-    assert required(absent) == NEWEST
+    assert required(absent) == NEXT_LEVEL
 
 
 def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Refused before the directory lists it, with what to do."""
-    nodes = Nodes(3)
+    nodes = Nodes(3, init=False)
+    nodes.init(1, feature_level=NEXT_LEVEL)
     fresh = nodes.add()
     monkeypatch.setattr("raftcache.node.host.NEWEST", BASE)
     with pytest.raises(PreconditionFailed, match="start a newer release on it"):
@@ -200,7 +167,7 @@ def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch:
 
 def test_new_cluster_begins_with_what_all_its_nodes_know(monkeypatch: pytest.MonkeyPatch) -> None:
     """One node of an older release among the first keeps it at that release's level."""
-    for known in (BASE, NEWEST):
+    for known in (BASE, NEXT_LEVEL):
         monkeypatch.setattr("raftcache.node.host.NEWEST", known)
         nodes = Nodes(3, init=False)
         administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1))

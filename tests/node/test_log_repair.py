@@ -6,11 +6,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from raftcache.feature_level import REPAIR
 from raftcache.kv.operations import GetResult, WriteResult
 from raftcache.node.status import cluster_info, local_status
 from raftcache.storage.wal_survey import survey
-from tests.node.nodes import DATA, SHARD, Ended, Node, Nodes, administer
+from tests.node.nodes import DATA, SHARD, Ended, Node, Nodes
 
 LOG = f"{DATA}/log"
 
@@ -225,18 +224,6 @@ def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
             scrub(node)
         nodes.tick(25)
     restart_damaged(nodes, {})
-    assert_heals(nodes, 9)
-
-
-def test_entries_from_before_the_feature_level_are_mended_too() -> None:
-    """They do not name their predecessors."""
-    nodes = Nodes(init=False)
-    nodes.init(1, feature_level=REPAIR - 1)
-    put(nodes, range(9))
-    assert not any(node.engine.wal.repairs for node in nodes)
-    administer(nodes, nodes[1].administration.raise_feature_level())
-    nodes.until(lambda: all(node.engine.wal.repairs for node in nodes), "the new level")
-    restart_damaged(nodes, {1: [1], 2: [3], 3: [5]})
     assert_heals(nodes, 9)
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.feature_level import OPS
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.node.directory import (
     Directory,
@@ -41,9 +40,9 @@ ONE, TWO = ShardId(1), ShardId(2)
 MOVE = Replicas(ONE, "move", A, D)
 
 
-def cluster(*, shards: int = 2, full: int = 3, empty: int = 2, level: int = OPS) -> Directory:
+def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> Directory:
     entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
-    directory = first_directory(ClusterId(1), entries[:full], shards, feature_level=level)
+    directory = first_directory(ClusterId(1), entries[:full], shards)
     return replace(directory, nodes={entry.node: entry for entry in entries})
 
 
@@ -78,16 +77,6 @@ def test_every_kind_of_op_survives_the_directorys_format() -> None:
     directory = step(file(cluster(), *goals, Restoration(7, 8, Stage.LOADING)))
     read = Directory.decode(directory.encode(), 1)
     assert (directory, 7, True) == (read, len(read.ops), read.restoring)
-
-
-def test_older_releases_see_no_ops_and_no_labels() -> None:
-    """They could not read the directory."""
-    old = cluster(level=OPS - 1)
-    labelled = old.nodes[A].labelled({"zone": "z"})
-    assert old is with_node(old, labelled)
-    assert old.encode() == replace(old, nodes=old.nodes | {A: labelled}).encode()
-    with pytest.raises(PreconditionFailed, match="needs feature level"):
-        file(old, Drain((A,)))
 
 
 def test_an_op_with_a_key_is_filed_once_even_after_it_was_undone() -> None:

@@ -133,12 +133,10 @@ def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
         ({"configured": 10}, False),
         ({"role": "follower"}, False),
         ({"voters_outgoing": [5]}, False),
-        ({"configured": None}, False),
-        ({"configured": None, "last": 9}, True),
     ],
 )
 def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[str, object], left: bool) -> None:
-    """A leader that was replaced without noticing may never have heard of it; one of 0.1.0 does not say where it stands."""
+    """A leader that was replaced without noticing may never have heard of it."""
     questions, news = Questions(), list[bool]()
     places = Places(directory().nodes[HERE], directory(), surroundings(questions))
     places.replicas[ReplicaId(5)] = replica(5, commit=9)
@@ -148,7 +146,7 @@ def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[st
     assert [(2, KIND_STATUS), (3, KIND_STATUS)] == [(asked.node, asked.kind) for asked in questions.asked]
     report = {"shard": SHARD, "role": "leader", "commit": 9, "last": 10, "configured": 1}
     report |= {"voters": [1], "voters_outgoing": [], "learners": []}
-    report = {key: value for key, value in (report | told).items() if value is not None}
+    report |= told
     questions.asked[0].answer(Unavailable("it is down"))
     questions.asked[1].answer(wrap({"replicas": [report]}))
     assert (departures.gone(unlisted), news) == (([5], [True]) if left else ([], []))

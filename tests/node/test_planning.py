@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.errors import InvalidRequest
 from raftcache.ids import ShardId
-from raftcache.node.cluster_settings import DEFAULTS, changed_setting, encode_settings, settings_as_text
+from raftcache.node.cluster_settings import DEFAULTS, changed_setting, settings_as_text
 from raftcache.node.kinds import KIND_LOAD
 from raftcache.node.ops import Decommission, Op, Replace
 from raftcache.node.picture import Move
@@ -134,17 +134,6 @@ def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
     assert 2 != next(iter(replica_ids(nodes, ShardId(4))))
 
 
-def test_older_releases_meet_nothing_new() -> None:
-    """No question and no setting."""
-    nodes = Nodes(3, init=False)
-    nodes.init(1, feature_level=2)
-    nodes.hold_calls = lambda call: call.kind == KIND_LOAD
-    nodes.tick(80)
-    assert ([], {"read_leases": False}) == (nodes.held, encode_settings(DEFAULTS))
-    with pytest.raises(PreconditionFailed, match="raftcache upgrade"):
-        configure(nodes, "heal off")
-
-
 @pytest.mark.parametrize(
     ("name", "value", "shown", "wrong"),
     [
@@ -157,11 +146,11 @@ def test_older_releases_meet_nothing_new() -> None:
 )
 def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong: str) -> None:
     """What is shown can be set again, as a restore does."""
-    changed = changed_setting(DEFAULTS, name=name, value=value, level=3)
+    changed = changed_setting(DEFAULTS, name=name, value=value)
     assert shown == settings_as_text(changed)[name]
-    assert changed == changed_setting(DEFAULTS, name=name, value=shown, level=3)
+    assert changed == changed_setting(DEFAULTS, name=name, value=shown)
     with pytest.raises(InvalidRequest, match=f"{name} is .* (to|or) "):
-        changed_setting(DEFAULTS, name=name, value=wrong, level=3)
+        changed_setting(DEFAULTS, name=name, value=wrong)
 
 
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:

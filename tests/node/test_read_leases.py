@@ -5,9 +5,8 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.feature_level import BASE, NEWEST
 from raftcache.kv.operations import GetResult, WriteResult
-from raftcache.node.directory import ClusterSettings, Directory, with_feature_level, with_setting
+from raftcache.node.directory import ClusterSettings, Directory, with_setting
 from raftcache.raft.messages import Heartbeat
 from tests.node.nodes import SHARD, Node, Nodes, administer
 from tests.simulation.zoo import broken
@@ -89,14 +88,9 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: Nodes) -> 
 # --- The setting --------------------------------------------------------------------------------------------------------
 
 
-def test_setting_is_for_clusters_whose_voters_all_keep_their_promise(nodes: Nodes) -> None:
-    """Those of earlier releases count ticks."""
-    newest = nodes[1].engine.directory
-    old = Directory(newest.cluster, 1, newest.nodes, newest.shards, feature_level=BASE)
-    with pytest.raises(PreconditionFailed, match="needs feature level 2"):
-        with_setting(old, "read-leases", "on")
-    raised = with_feature_level(old, NEWEST, promised=set(old.nodes))
-    changed = with_setting(raised, "read-leases", "on")
+def test_setting_survives_the_directory_s_encoding(nodes: Nodes) -> None:
+    """Setting it a second time changes nothing."""
+    changed = with_setting(nodes[1].engine.directory, "read-leases", "on")
     assert ClusterSettings(read_leases=True) == Directory.decode(changed.encode(), 2).settings
     assert changed is with_setting(changed, "read-leases", "on")
 
@@ -148,7 +142,7 @@ def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
 
 @pytest.mark.parametrize("election_timeout_ticks", [3, 5])
 def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:
-    """It did in release 0.2.0."""
+    """A lease that lasted as long as the leader's own election timeout would allow one."""
     assert not reads_stale_beside_a_voter_with(election_timeout_ticks)
     with broken("lease_by_own_timeout"):
         assert reads_stale_beside_a_voter_with(election_timeout_ticks)

@@ -16,7 +16,6 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.machine import Machine
@@ -556,7 +555,7 @@ def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
         replica, target = leader.replica(), others(nodes, leader)[0].replica()
         replica.raft.transfer_leadership(target.replica_id)
         asked = [nodes.ask(leader, OpenSession(), shard=SHARD, run=False) for _ in range(2)]
-        replica.propose(NEWEST, leader.clock.monotonic_ns())
+        replica.propose(leader.clock.monotonic_ns())
         assert [each.request for each in asked] == replica.release_unproposed()
         nodes.until(lambda: all(each.replies for each in asked), "the answers of the next leader")
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.feature_level import ROLLS
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.directory import Directory, DirectoryNode, first_directory
 from raftcache.node.op_filing import with_cancel
@@ -29,7 +28,7 @@ def record(directory: Directory, roll: Roll, *, finished: bool = False) -> Direc
 def begun() -> Directory:
     """One node of three has restarted."""
     nodes = [DirectoryNode(NodeId(n), f"n{n}", f"n{n}:1", f"n{n}:2", f"n{n}:3") for n in (1, 2, 3)]
-    return record(replace(first_directory(ClusterId(1), nodes, 1), feature_level=ROLLS), FIRST)
+    return record(first_directory(ClusterId(1), nodes, 1), FIRST)
 
 
 def test_repeated_report_writes_nothing(begun: Directory) -> None:

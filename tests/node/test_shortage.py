@@ -6,10 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.feature_level import REPAIR
 from raftcache.kv.operations import Delete, GetResult, WriteResult
 from raftcache.node.settings import MS
-from raftcache.node.standing import NO_REPLICA_NAMED
 from raftcache.server.sampling import sample
 from tests.node.nodes import SETTINGS, Node, Nodes, administer
 from tests.node.test_slow_disk import HOME_TICKS, cluster
@@ -113,13 +111,6 @@ def test_deletes_do_not_wait_behind_a_put_that_found_no_room() -> None:
     nodes.tick(40)
     assert isinstance(last.result, WriteResult)
     assert NO_PUTS == served(nodes)
-
-
-def test_nodes_of_the_release_before_get_the_answer_that_they_know() -> None:
-    """They take any other length for "has room"."""
-    nodes = Nodes(1, init=False)
-    nodes.init(1, feature_level=REPAIR - 1)
-    assert 18 == len(nodes[1].engine.leaderships.on_standing_asked(NO_REPLICA_NAMED))
 
 
 # --- Slow disks ---------------------------------------------------------------------------------------------------------

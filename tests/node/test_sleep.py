@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.feature_level import SLEEP
 from raftcache.ids import ShardId
 from raftcache.kv.operations import GetResult, Put, WriteResult
 from raftcache.node.api import Consistency
@@ -227,11 +226,9 @@ def test_a_sleeper_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.Monk
     assert term == hung.replica().raft.term
 
 
-@pytest.mark.parametrize(("level", "after_ticks"), [(SLEEP - 1, 1), (SLEEP, 0)])
-def test_nobody_sleeps_where_it_is_not_allowed(level: int, after_ticks: int) -> None:
-    """Older releases know no pulses, and the setting turns sleep off."""
-    nodes = Nodes(3, init=False, sleep_after_ticks=after_ticks)
-    nodes.init(1, feature_level=level)
+def test_nobody_sleeps_where_it_is_not_allowed() -> None:
+    """The setting turns sleep off."""
+    nodes = Nodes(3, sleep_after_ticks=0)
     nodes.lead()
     nodes.tick(2 * TIMEOUT_TICKS)
     assert not any(node.replica().asleep for node in nodes)

@@ -127,17 +127,6 @@ def test_status_names_the_slow_disk() -> None:
     assert administer(nodes, other.administration.cluster()).healthy
 
 
-def test_nodes_of_the_release_before_are_understood() -> None:
-    """They ask without an id, expect one byte, and cannot judge themselves what is slow."""
-    nodes, home = cluster()
-    ask = home.engine.leaderships.on_standing_asked
-    named = home.replica().replica_id.to_bytes(8, "little")
-    assert (b"\1", b"\1") == (ask(b""), ask(named)[:1])
-    crawl(nodes, [home], 3)
-    nodes.tick()
-    assert (b"\0", b"\1") == (ask(b""), ask(named)[:1])
-
-
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     """Then a mean that forgets soon, and a worst that is remembered for half a minute."""
     clock = ManualClock()

@@ -3,7 +3,6 @@
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.feature_level import REPAIR
 from raftcache.ids import ClusterId
 from raftcache.kv.operations import GetResult
 from raftcache.node.cluster_settings import DEFAULTS
@@ -200,18 +199,6 @@ def test_node_with_the_same_shards_is_no_successor(nodes: Nodes) -> None:
     """The shards would end with a replica less."""
     with pytest.raises(PreconditionFailed, match="name an empty node"):
         administer(nodes, nodes[1].administration.node_replace([nodes[3].node], nodes[2].address))
-
-
-def test_nobody_is_replaced_below_the_feature_level() -> None:
-    """An older release would drop the op from the directory."""
-    nodes = Nodes(3, init=False)
-    nodes.init(1, feature_level=REPAIR - 1)
-    new = empty_node(nodes, at=nodes[3])
-    nodes.lead(CATALOG)
-    nodes.tick(20)
-    with pytest.raises(PreconditionFailed, match="needs feature level"):
-        administer(nodes, nodes[1].administration.node_replace([nodes[3].node], new.address))
-    assert 1 == nodes[1].engine.directory.epoch
 
 
 def test_replacements_that_would_wait_for_ever_are_refused(nodes: Nodes) -> None:

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from raftcache.errors import PermissionDenied
-from raftcache.feature_level import BASE
 from raftcache.gateway import watch as gateway_watch
 from raftcache.ids import Slot
 from raftcache.kv.operations import SYSTEM_NAMESPACE, Put, SetOwnership, Touch, Transaction
@@ -216,7 +215,7 @@ def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any]
     assert stream.watch().last.created
 
 
-def test_watchers_need_permission_room_and_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_need_permission_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has its reason."""
 
     class Nobody:
@@ -227,9 +226,6 @@ def test_watchers_need_permission_room_and_the_feature_level(monkeypatch: pytest
     assert "b'a' to b'b'" == Stream(node, replace(GATEWAY, authorizer=Nobody())).watch(prefix=b"a").last.error.message
     monkeypatch.setattr(watches, "CURSORS_MAX", 1)
     assert "OVERLOADED" == watching(node).watch(1).last.error.reason
-    old = Nodes(1, init=False)
-    old.init(1, feature_level=BASE)
-    assert "UNSUPPORTED_VERSION" == watching(old.lead()).last.error.reason
 
 
 def test_watchers_share_a_stream() -> None:

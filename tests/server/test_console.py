@@ -112,12 +112,11 @@ def test_load_adds_up_over_the_nodes_that_answer() -> None:
 
 
 def test_a_node_says_why_it_has_no_document() -> None:
-    """Before `init`, and for the load also before an upgrade is finished."""
+    """Before `init` each document names the command that is missing."""
     nodes = Nodes(init=False)
     for name in ("cluster", "load", "ops"):
         assert "raftcache init" in fetch(nodes, console_of(nodes), name)["error"]
-    nodes.init(1, feature_level=2)
-    assert "raftcache upgrade" in fetch(nodes, console_of(nodes), "load")["error"]
+    nodes.init(1)
     assert 3 == len(fetch(nodes, console_of(nodes), "cluster")["nodes"])
 
 

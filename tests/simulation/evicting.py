@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from raftcache.feature_level import CACHE
 from raftcache.ids import Index
 from raftcache.kv.changes import ChangeKind, Changes
 from raftcache.kv.layout import DATA_PREFIX_BYTES, data_prefix
@@ -68,7 +67,7 @@ class Evicting(Feature):
         def changed(directory: Directory) -> Directory:
             old = directory.namespaces
             new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
-            return replace(directory, namespaces=new) if directory.feature_level >= CACHE else directory
+            return replace(directory, namespaces=new)
 
         def done(outcome: object) -> None:
             if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:

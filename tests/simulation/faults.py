@@ -4,8 +4,8 @@ Rules of this file:
 - a fault that finds nothing to act on (the node is down, nobody leads) does nothing: any part of a script can be run;
 - nothing is done to nodes that have been healed;
 - **bits flip** where the design says what must happen. In a checkpoint: it is not used, an older one is, or the leader sends
-  its own. In one copy of the hard state: the other is used. In the log before its watermark: it is repaired, or, below the
-  feature level for that, the node refuses to start for good. No wrong value is served, and only the one node is concerned;
+  its own. In one copy of the hard state: the other is used. In the log before its watermark: it is repaired.
+  No wrong value is served, and only the one node is concerned;
 - all other **damage** is done within the plan's budget (`budget.py`).
 """
 

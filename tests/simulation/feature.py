@@ -30,7 +30,7 @@ class Feature:
         self.stopped = False
 
     def start(self) -> None:
-        """The cluster exists. It may lack the feature level for a while, or for good."""
+        """The cluster exists."""
         raise NotImplementedError
 
     def unfinished(self) -> list[str]:

@@ -3,7 +3,6 @@
 import random
 from dataclasses import replace
 
-from raftcache.feature_level import NEWEST
 from tests.simulation.evicting import Evicting
 from tests.simulation.expiring import Expiring
 from tests.simulation.feature import Feature
@@ -39,4 +38,4 @@ def features_of(plan: Plan) -> list[type[Feature]]:
 def plan_with(seed: int, *features: str) -> Plan:
     """The seed's plan with exactly these features, and few other clients."""
     plan = draw_plan(seed)
-    return replace(plan, features=features, feature_level=NEWEST, upgrade_ms=0, clients=1, counters=0, pipelines=0)
+    return replace(plan, features=features, clients=1, counters=0, pipelines=0)

@@ -393,7 +393,7 @@ class Ghost:
         try:
             kept = hard_state_left(node, self._world.cluster).get(voter, HardState())
         except (Corruption, UnsupportedVersion):
-            if not self._world.plan.may_refuse(node.node):
+            if not self._world.plan.may_refuse():
                 raise
             return  # It would not start again.
         if kept.term < term or (kept.term == term and kept.vote != candidate):
@@ -438,7 +438,7 @@ class Ghost:
         try:
             left = log_left(node, self._world.cluster)
         except (Corruption, UnsupportedVersion) as damage:
-            if not self._world.plan.may_refuse(node.node):
+            if not self._world.plan.may_refuse():
                 self._world.fail("corruption", f"after the end of node {node.node}: {damage}")
             return
         self._left[node.node] = left
@@ -524,7 +524,7 @@ class Ghost:
         try:
             left = log_left(node, self._world.cluster)
         except (Corruption, UnsupportedVersion) as damage:
-            if not self._world.plan.may_refuse(node.node):
+            if not self._world.plan.may_refuse():
                 self._world.fail("corruption", f"a power cut of node {node.node} now: {damage}")
             return []
         self._check_kept(node, left)

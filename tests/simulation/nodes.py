@@ -232,7 +232,7 @@ class SimulatedNode:
             self.disk.kill()
         except (Corruption, UnsupportedVersion) as damage:
             self.host = None
-            if self.world.plan.may_refuse(self.node):
+            if self.world.plan.may_refuse():
                 # As it should: it may have promised what it no longer knows.
                 self.condemned = str(damage)
                 self.disk.kill()

@@ -11,11 +11,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, NodeId, ShardId
 from raftcache.node.births import with_new_shard
 from raftcache.node.cluster_changes import ReplicaChange
-from raftcache.node.directory import Directory, DirectoryShard, with_feature_level, with_node
+from raftcache.node.directory import Directory, DirectoryShard, with_node
 from raftcache.node.kinds import KIND_JOIN
 from raftcache.node.membership import with_replica_change
 from raftcache.node.settings import MS
@@ -47,8 +46,6 @@ class Operator:
             self._again()
         for at_ms in self._world.plan.births_ms:
             self._world.after(at_ms * MS, lambda: self._insist("births", _new_shard))
-        if self._world.plan.upgrade_ms:
-            self._world.after(self._world.plan.upgrade_ms * MS, lambda: self._insist("upgrades", _newest_level))
 
     def _again(self) -> None:
         world = self._world
@@ -189,8 +186,3 @@ class Operator:
 def _new_shard(directory: Directory, draw: random.Random) -> Transform:
     shard, nodes = ShardId(max(directory.shards) + 1), draw.sample(sorted(directory.nodes), VOTERS_MIN)
     return lambda directory: with_new_shard(directory, shard, nodes)
-
-
-def _newest_level(_: Directory, __: random.Random) -> Transform:
-    """All nodes run this release, so nobody has to promise."""
-    return lambda directory: with_feature_level(directory, NEWEST, promised=set(directory.nodes))

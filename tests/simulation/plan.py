@@ -18,7 +18,6 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from raftcache.feature_level import BASE, NEWEST, REPAIR
 from raftcache.node.cluster_settings import ClusterSettings
 from raftcache.node.placement import Site
 from raftcache.node.settings import MS, EngineSettings
@@ -136,10 +135,6 @@ class Plan:
     """When new shards are added."""
     features: tuple[str, ...] | None = None
     """Names in `features.FEATURES`; None: the seed decides."""
-    feature_level: int = NEWEST
-    """At the beginning. Some clusters still write what the last release reads."""
-    upgrade_ms: int = 0
-    """When the feature level is raised; 0: never."""
     budget: str = ""
     """How much damage disks may do: see `budget.py`."""
     planner: bool = False
@@ -154,8 +149,6 @@ class Plan:
         settings = ClusterSettings(read_leases=self.read_leases, ops_moves_max=self.moves_max)
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
-        if self.feature_level < NEWEST:
-            return settings
         return replace(settings, heal=False, balance=False, balance_leaders=False)
 
     def site_of(self, node: int) -> Site:
@@ -163,9 +156,9 @@ class Plan:
         host = 1 if node == self.nodes + self.spares else node
         return Site(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Site()
 
-    def may_refuse(self, node: int) -> bool:
-        """Whether the node may find damage with which it does not start."""
-        return self.budget == "beyond" or (node == self.flips_node and self.feature_level < REPAIR)
+    def may_refuse(self) -> bool:
+        """Whether a node may find damage with which it does not start."""
+        return self.budget == "beyond"
 
     def only(self, chosen: list[int]) -> Plan:
         """The same plan with these of its faults."""
@@ -213,7 +206,6 @@ def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         read_leases=True,
         settings=replace(plan.settings, election_timeout_ticks=draw.choice([5, 5, 10]), heartbeat_ticks=1),
-        feature_level=NEWEST,
         clones=False,
         flips_node=0,
         features=(),
@@ -278,8 +270,6 @@ def _with_planner(plan: Plan) -> Plan:
         counters=1,
         pipelines=0,
         pause_ms_max=400,
-        feature_level=NEWEST,
-        upgrade_ms=0,
         operate_every_ms=0,
         births_ms=(),
         clones=False,
@@ -319,8 +309,6 @@ def _with_damage(plan: Plan, budget: str) -> Plan:
         budget=budget,
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         settings=replace(plan.settings, scrub_bytes_per_second=draw.choice([16 << 20, 64 << 20])),
-        feature_level=NEWEST,
-        upgrade_ms=0,
         pause_ms_max=120,
         clients=2,
         counters=1,
@@ -402,12 +390,10 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
     births = random.Random(f"births {seed}")
     if operated and births.random() < 0.3:
         plan = replace(plan, births_ms=tuple(births.randrange(plan.safety_ms) for _ in range(2)))
-    elif births.random() < 0.3:
-        plan = replace(plan, feature_level=BASE, upgrade_ms=births.choice([0, births.randrange(1, plan.safety_ms)]))
     leases = random.Random(f"leases {seed}")
     plan = replace(
         plan,
-        read_leases=plan.feature_level == NEWEST and leases.random() < 0.5,
+        read_leases=leases.random() < 0.5,
         clock_drift_percent=leases.choice([0, CLOCK_DRIFT_PERCENT_MAX // 2]),
     )
     if plan.read_leases:

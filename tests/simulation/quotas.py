@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from raftcache.errors import NamespaceNotFound, QuotaExceeded
-from raftcache.feature_level import CACHE
 from raftcache.ids import ShardId
 from raftcache.kv.machine import Machine
 from raftcache.kv.namespaces import FIRST_ALLOTMENT, Allotment
@@ -68,7 +67,7 @@ class Quotas(Feature):
             old = directory.namespaces
             others = old.without(old.named(NAME)) if NAME in old.by_name else old
             new = others.with_new(NAME, NamespaceChange(keys_max=KEYS_MAX))
-            return replace(directory, namespaces=new) if directory.feature_level >= CACHE else directory
+            return replace(directory, namespaces=new)
 
         def done(outcome: object) -> None:
             if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:

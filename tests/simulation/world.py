@@ -290,7 +290,7 @@ class World:
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.host.entry for node in first if node.host is not None]
-        plan = first_directory(self.cluster, entries, self.plan.shards, feature_level=self.plan.feature_level)
+        plan = first_directory(self.cluster, entries, self.plan.shards)
         plan = replace(plan, settings=self.plan.cluster_settings())
         self._slot_table = plan.slot_table()
         for node in first:

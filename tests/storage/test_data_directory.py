@@ -17,10 +17,11 @@ from raftcache.errors import (
     StorageFull,
     UnsupportedVersion,
 )
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
-from raftcache.storage.data_directory import NO_CLUSTER, DataDirectory
+from raftcache.storage.data_directory import DATA_FORMAT, NO_CLUSTER, DataDirectory
 from raftcache.storage.disk import Disk, OsDisk, read_file, remove_tree
+from raftcache.storage.mirrored import seal
 from raftcache.storage.wal import Wal
 from tests.simulation.disk import SimulatedCrash, SimulatedDisk
 from tests.storage.log_model import SMALL, fatal
@@ -143,20 +144,20 @@ def test_a_damaged_identity_is_refused(place: tuple[Disk, str], bit: int) -> Non
             open_directory(place)
 
 
-def test_directory_of_a_newer_feature_level_is_refused(place: tuple[Disk, str]) -> None:
+def test_directory_of_a_newer_feature_level_is_refused(place: tuple[Disk, str], next_level: int) -> None:
     """The promise outlives restarts: a release that does not know the level is sent back to the newer one."""
     directory = open_directory(place, 41)
     assert BASE == directory.identity.feature_level, "until the cluster needs more, the last release may start here"
-    directory.require_level(NEWEST)
+    directory.require_level(next_level)
     directory.close()
     directory = open_directory(place)
-    assert NEWEST == directory.identity.feature_level
+    assert next_level == directory.identity.feature_level
     directory.require_level(BASE)
-    assert NEWEST == directory.identity.feature_level, "it never falls"
-    directory.require_level(NEWEST + 1)
+    assert next_level == directory.identity.feature_level, "it never falls"
+    directory.require_level(next_level + 1)
     directory.close()
     with pytest.raises(
-        UnsupportedVersion, match=f"level {NEWEST + 1}, and this release knows up to {NEWEST}: start the newer"
+        UnsupportedVersion, match=f"level {next_level + 1}, and this release knows up to {next_level}: start the newer"
     ):
         open_directory(place)
 
@@ -259,3 +260,20 @@ def test_replica_directories_of_removed_replicas_are_deleted(place: tuple[Disk, 
     assert directory.delete_replica_directories(wal.removed()) == [1]
     assert disk.listdir(f"{directory.path}/replicas") == ["2"]
     assert directory.delete_replica_directories(wal.removed()) == []
+
+
+@pytest.mark.parametrize("start_over", [False, True])
+@pytest.mark.parametrize(
+    ("found", "advice"),
+    [(1, "backup save"), (DATA_FORMAT - 1, "backup restore"), (DATA_FORMAT + 1, "newer release again")],
+)
+def test_directory_of_another_format_is_refused_untouched(
+    tmp_path: Path, found: int, advice: str, start_over: bool
+) -> None:
+    """The message says what to do, and the release that wrote the directory finds it as it left it."""
+    identity = seal({"format_version": found, "cluster": 7, "node": 41, "incarnation": 3, "log_created": True})
+    (tmp_path / "identity.json").write_bytes(identity)
+    with pytest.raises(UnsupportedVersion, match=f"has format {found}, .*{advice}"):
+        DataDirectory.open(OsDisk(), str(tmp_path), process_id=1, new_node_id=lambda: NodeId(1), start_over=start_over)
+    assert {"identity.json", "lock"} == {path.name for path in tmp_path.iterdir()}
+    assert identity == (tmp_path / "identity.json").read_bytes()

@@ -1,15 +1,13 @@
 """A data directory mends its small files, and starts over as a new node if it has forgotten promises."""
 
 import errno
-import json
 from itertools import combinations, count
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
-from raftcache.feature_level import REPAIR
+from raftcache.errors import ConfigError, Corruption, PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.server.home import DiskHome
@@ -30,11 +28,10 @@ def start(disk: SimulatedDisk, node: NodeId = NEW) -> DataDirectory:
     return DataDirectory.open(disk, "data", process_id=1, new_node_id=lambda: node, start_over=True)
 
 
-def live(disk: SimulatedDisk, *, level: int = REPAIR, renounce: bool = False) -> DataDirectory:
+def live(disk: SimulatedDisk, *, renounce: bool = False) -> DataDirectory:
     """One life of a member, to its end."""
     data = start(disk, OLD)
     data.set_cluster(CLUSTER)
-    data.require_level(level)
     data.open_log(SMALL, fatal=fatal).close()
     if renounce:
         data.lives.renounce("an old copy")
@@ -69,17 +66,8 @@ def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, nam
     assert read_file(disk, first) == read_file(disk, first + MIRROR)
 
 
-def test_lives_of_an_older_release_count_before_the_mirror(disk: SimulatedDisk) -> None:
-    """A node that went back a release and returns is no copy."""
-    live(disk)
-    facts = unseal(read_file(disk, f"data/{LIVES}"))
-    del facts["saves"]
-    write_file_atomically(disk, f"data/{LIVES}", seal(facts | {"last": 77}))
-    assert live(disk).lives.lived((77, 0, 0))
-
-
 def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
-    """With a wrong digit, a healthy peer would be told that it is a copy. Books of older releases are still read."""
+    """With a wrong digit, a healthy peer would be told that it is a copy."""
     data, path, met = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
     data.save_addresses({}, {}, met)
     assert met == data.met()
@@ -87,7 +75,6 @@ def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
         disk.flip_bit(path, offset, 0)
         assert {} == data.met()
         disk.flip_bit(path, offset, 0)
-    write_file_atomically(disk, path, json.dumps({"version": 1, "lives": met}).encode())
     assert met == data.met()
 
 
@@ -119,13 +106,6 @@ def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -
         assert (NEW, NO_CLUSTER, [ASIDE]) == (identity.node, identity.cluster, kept(copy, "data"))
         assert (OLD, names) == (read_identity(copy, ASIDE).node, copy.listdir(ASIDE))
     assert steps > len(names)
-
-
-def test_copy_is_refused_below_the_feature_level(disk: SimulatedDisk) -> None:
-    """Such a cluster would not fill it again."""
-    live(disk, level=REPAIR - 1, renounce=True)
-    with pytest.raises(IdentityMismatch, match="an old copy"):
-        start(disk)
 
 
 def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk) -> None:
@@ -181,12 +161,12 @@ def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
     assert [ASIDE, "data/set-aside/2"] == kept(disk, "data")
 
 
-def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk) -> None:
+def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next_level: int) -> None:
     """Cluster and feature level change within one incarnation."""
     data = start(disk)
     before = read_file(disk, f"data/{IDENTITY}")
     data.set_cluster(CLUSTER)
-    data.require_level(REPAIR)
+    data.require_level(next_level)
     write_file_atomically(disk, f"data/{IDENTITY}", before)
     assert data.identity == read_identity(disk, "data")
 

@@ -58,7 +58,7 @@ class Node:
     """Further ones for `serve`."""
     process: subprocess.Popen[bytes] | None = None
     release: Path | None = None
-    """The wheel of another release that the next process runs; None: this tree."""
+    """The directory or wheel of another build that the next process runs; None: this tree."""
     module: str = "raftcache.cli"
     """What Python runs."""
     starts: int = 0

@@ -1,23 +1,28 @@
-"""Other releases than this tree's. Run as a module, it is this tree under the number of its next release."""
+"""A made-up next release: this tree under the next version number, with one more feature level.
+
+Run as a module, it is the `raftcache` command of that release.
+"""
 
 import re
-from pathlib import Path
 
-from raftcache import version
+from raftcache import feature_level, version
 
-_minor, _, _patch = version.VERSION.rpartition(".")
-NEXT = f"{_minor}.{int(_patch) + 1}"
+_major, _minor, _ = version.VERSION.split(".", 2)
+NEXT = f"{_major}.{int(_minor) + 1}.0"
+NEXT_LEVEL = feature_level.NEWEST + 1
 ORDER = re.compile(r"now: (?:stop|restart) (\w+)")
 """What `raftcache upgrade` and `raftcache restart` tell their operator."""
 
 
-def wheel(release: str) -> Path:
-    """A release as people installed it; Python imports from it without unpacking."""
-    return Path(__file__).resolve().parents[1] / "integration" / f"raftcache-{release}-py3-none-any.whl"
+def become_next_release() -> None:
+    """Makes this process the next release. Call it before any module of the server is imported."""
+    version.VERSION = NEXT
+    feature_level.NEWEST = NEXT_LEVEL
+    feature_level.FIRST_RELEASES[NEXT_LEVEL] = NEXT
 
 
 if __name__ == "__main__":
-    version.VERSION = NEXT
+    become_next_release()
     from raftcache.cli import main
 
     main()

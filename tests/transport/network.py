@@ -16,7 +16,9 @@ from raftcache.storage.lives import Lives
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.handshake import (
+    DURABLE,
     NEVER,
+    PROTOCOL_VERSION_MAX,
     Address,
     Hello,
     HelloReply,
@@ -26,6 +28,7 @@ from raftcache.transport.handshake import (
     decode_hello,
     encode_hello,
     encode_hello_reply,
+    same_cluster,
 )
 from raftcache.transport.local_node import LocalNode, PeerSettings, Respond, identity_of
 from raftcache.transport.peers import PeerNetwork
@@ -223,7 +226,9 @@ class HandPeer:
         assert frame[0] is FrameType.HELLO
         self.hello = decode_hello(frame[1])
         identity = hand_identity(node, cluster=cluster, frame_bytes_max=frame_bytes_max)
-        self.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(identity, 1)))
+        self.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(identity, PROTOCOL_VERSION_MAX)))
+        if self.hello.purpose is Purpose.LINK and same_cluster(identity, self.hello.identity):
+            await self.read_frame()  # The dialer's DURABLE frame, unless it refuses this answer.
 
 
 def hand_identity(
@@ -294,12 +299,12 @@ class Rig:
         self.peers.append(peer)
         return peer
 
-    async def dial(
-        self, node: Node, identity: Identity, *, purpose: Purpose = Purpose.LINK, version_max: int = 1
-    ) -> HandPeer:
+    async def dial(self, node: Node, identity: Identity, *, purpose: Purpose = Purpose.LINK) -> HandPeer:
         """Connects to a node and says HELLO; the answer is still to be read."""
         peer = await self.connect(node)
-        peer.write(FrameType.HELLO, encode_hello(Hello(identity, node.number, purpose, version_max=version_max)))
+        peer.write(FrameType.HELLO, encode_hello(Hello(identity, node.number, purpose)))
+        if purpose is Purpose.LINK and identity.cluster == CLUSTER:
+            peer.write(FrameType.DURABLE, DURABLE.pack(*identity.life[1:]))
         return peer
 
     async def pair(self, settings: PeerSettings = FAST) -> tuple[Node, Node]:

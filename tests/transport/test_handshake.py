@@ -46,7 +46,7 @@ identities = st.builds(
 def test_right_node_of_the_right_cluster_is_welcome() -> None:
     """The usual case: the reply carries the acceptor's own identity."""
     assert judge_hello(HELLO, MINE, newest_incarnation=3) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
-    assert judge_reply(HelloReply(THEIRS, 1), MINE, NodeId(2), newest_incarnation=3) is None
+    assert judge_reply(HelloReply(THEIRS, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=3) is None
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_right_node_of_the_right_cluster_is_welcome() -> None:
         (replace(HELLO, target=NodeId(9)), Refused.TARGET, "belongs to node 1, not to node 9"),
         (replace(HELLO, identity=replace(THEIRS, incarnation=2)), Refused.INCARNATION, "restored from a copy"),
         (replace(HELLO, identity=replace(THEIRS, node=NodeId(1))), Refused.SELF, "dialed by its own id"),
-        (replace(HELLO, version_min=3, version_max=4), Refused.VERSION, "speaks 3 to 4: upgrade the older one"),
+        (replace(HELLO, version_min=8, version_max=9), Refused.VERSION, "speaks 8 to 9: upgrade the older one"),
         (replace(HELLO, version_min=0, version_max=0), Refused.VERSION, "speaks 0 to 0"),
     ],
     ids=["cluster", "target", "incarnation", "self", "newer version", "older version"],
@@ -72,10 +72,10 @@ def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: Refused, wor
 @pytest.mark.parametrize(
     ("reply", "error"),
     [
-        (HelloReply(replace(THEIRS, cluster=ClusterId(71)), 1), IdentityMismatch),
-        (HelloReply(replace(THEIRS, node=NodeId(9)), 1), IdentityMismatch),
-        (HelloReply(replace(THEIRS, incarnation=2), 1), IdentityMismatch),
-        (HelloReply(THEIRS, 3), UnsupportedVersion),
+        (HelloReply(replace(THEIRS, cluster=ClusterId(71)), PROTOCOL_VERSION_MAX), IdentityMismatch),
+        (HelloReply(replace(THEIRS, node=NodeId(9)), PROTOCOL_VERSION_MAX), IdentityMismatch),
+        (HelloReply(replace(THEIRS, incarnation=2), PROTOCOL_VERSION_MAX), IdentityMismatch),
+        (HelloReply(THEIRS, 9), UnsupportedVersion),
         (HelloReply(THEIRS, 0), UnsupportedVersion),
     ],
     ids=["cluster", "node", "incarnation", "newer version", "older version"],
@@ -99,19 +99,10 @@ def test_release_that_also_speaks_newer_versions_is_welcome() -> None:
         decode_hello(encode_hello(HELLO) + b"new fields")
 
 
-def test_release_0_1_0_reads_and_is_read() -> None:
-    """Its HELLO and its answers end with the identity; what it is sent begins with the same bytes, and it reads no further."""
-    old = replace(HELLO, version_max=1)
-    head, identity = b"\x01\x00", encode_hello(old)[4:]
-    assert decode_hello(head + b"\x01\x00" + identity) == old
-    assert encode_hello(replace(old, version_max=2)).startswith(head + b"\x02\x00" + identity)
-    answer = judge_hello(old, replace(MINE, feature_level=2), newest_incarnation=0)
-    assert isinstance(answer, HelloReply)
-    assert encode_hello_reply(answer) == encode_hello_reply(HelloReply(MINE, 1)), (
-        "an answer in version 1 has no more in it"
-    )
-    with pytest.raises(ProtocolError):
-        decode_hello(encode_hello(old) + b"{}")
+def test_release_with_an_older_peer_protocol_is_refused() -> None:
+    """The error names both ranges of versions, whatever follows them in the message."""
+    with pytest.raises(UnsupportedVersion, match="speaks the protocol 1 to 2"):
+        decode_hello(b"\x01\x00\x02\x00")
 
 
 def test_release_below_the_feature_level_is_refused() -> None:
@@ -120,7 +111,7 @@ def test_release_below_the_feature_level_is_refused() -> None:
     for theirs, fits in ((THEIRS, False), (newer, True), (replace(THEIRS, cluster=NO_CLUSTER), True)):
         hello = decode_hello(encode_hello(replace(HELLO, identity=theirs)))
         verdict = judge_hello(hello, MINE, newest_incarnation=0, level=2)
-        error = judge_reply(HelloReply(theirs, 2), MINE, NodeId(2), newest_incarnation=0, level=2)
+        error = judge_reply(HelloReply(theirs, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=0, level=2)
         if fits:
             assert isinstance(verdict, HelloReply)
             assert error is None
@@ -132,8 +123,8 @@ def test_release_below_the_feature_level_is_refused() -> None:
 
 def test_release_without_a_common_version_is_told_before_the_rest_is_read() -> None:
     """Even if the newer HELLO is laid out otherwise behind its versions."""
-    with pytest.raises(UnsupportedVersion, match="speaks the protocol 3 to 9"):
-        decode_hello(b"\x03\x00\x09\x00whatever")
+    with pytest.raises(UnsupportedVersion, match="speaks the protocol 8 to 9"):
+        decode_hello(b"\x08\x00\x09\x00whatever")
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(NO_CLUSTER, 70), (70, NO_CLUSTER), (NO_CLUSTER, NO_CLUSTER)])
@@ -142,7 +133,7 @@ def test_node_without_a_cluster_may_only_bootstrap(mine: int, theirs: int) -> No
     me, them = replace(MINE, cluster=ClusterId(mine)), replace(THEIRS, cluster=ClusterId(theirs))
     hello = Hello(them, ANY_NODE, Purpose.ERRAND)
     assert isinstance(judge_hello(hello, me, newest_incarnation=0), HelloReply)
-    assert judge_reply(HelloReply(them, 1), me, ANY_NODE, newest_incarnation=0) is None
+    assert judge_reply(HelloReply(them, PROTOCOL_VERSION_MAX), me, ANY_NODE, newest_incarnation=0) is None
     assert not same_cluster(me, them)
 
 
@@ -164,7 +155,7 @@ def test_introductions_survive_the_wire(identity: Identity, target: int, purpose
     """Both sides of the handshake round-trip."""
     hello = Hello(identity, NodeId(target), purpose)
     assert decode_hello(encode_hello(hello)) == hello
-    reply = HelloReply(identity, 1)
+    reply = HelloReply(identity, PROTOCOL_VERSION_MAX)
     assert decode_hello_reply(encode_hello_reply(reply)) == reply
 
 

@@ -10,7 +10,14 @@ from raftcache.errors import Unavailable
 from raftcache.ids import NodeId
 from raftcache.storage.lives import Lives
 from raftcache.transport.frames import FrameType
-from raftcache.transport.handshake import DURABLE, HelloRefusal, HelloReply, Refused, encode_hello_reply, encode_refusal
+from raftcache.transport.handshake import (
+    PROTOCOL_VERSION_MAX,
+    HelloRefusal,
+    HelloReply,
+    Refused,
+    encode_hello_reply,
+    encode_refusal,
+)
 from tests.simulation.clock import ManualClock
 from tests.simulation.disk import SimulatedDisk
 from tests.transport.network import FAST, HandPeer, Node, Rig, hand_identity, listen_by_hand, rig
@@ -110,9 +117,8 @@ async def test_node_is_let_in_again_when_its_last_life_has_ended_without_a_word(
     """After a power cut the old connection stays open for a while: it misses its pings, and makes place."""
     async with rig() as net:
         one = await net.node(1)
-        old = await net.dial(one, hand_identity(2, life=(7, 1, 1)), version_max=2)
+        old = await net.dial(one, hand_identity(2, life=(7, 1, 1)))
         await old.read_kind(FrameType.HELLO_REPLY)
-        old.write(FrameType.DURABLE, DURABLE.pack(1, 1))
         await one.until(lambda: one.heard("connected", 2) == 1)
         disk = SimulatedDisk(Random(2))
         lives = Lives(disk, ".", lambda: 7)
@@ -216,31 +222,6 @@ async def test_how_far_a_disk_is_never_goes_back() -> None:
         assert one.met == {TWO: (8, 1, 1)}, "another life has another log"
 
 
-async def test_node_that_went_back_to_0_1_0_is_told_nothing_new() -> None:
-    """It spoke version 2 on the connection before, and would end this one over a frame that it does not know."""
-    versions, heard = [2, 1], list[FrameType]()
-
-    async def play(peer: HandPeer) -> None:
-        await peer.read_kind(FrameType.HELLO)
-        version = versions.pop(0)
-        peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), version)))
-        if version == 2:
-            await peer.read_kind(FrameType.DURABLE)
-            one.durable = (2, 2)
-            peer.cut()
-            return
-        while FrameType.PING not in heard:
-            frame = await peer.read_frame()
-            assert frame is not None
-            heard.append(frame[0])
-
-    async with listen_by_hand(play) as address, rig() as net:
-        one = await net.node(1)
-        net.book[TWO] = address
-        await one.beat_until(2, lambda: FrameType.PING in heard)
-        assert FrameType.DURABLE not in heard
-
-
 async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() -> None:
     """Refused for a moment now and then, each time until its last life is forgotten, it must not end itself."""
     refuses = [True, False, True, True]
@@ -251,7 +232,7 @@ async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() ->
             peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(Refused.TWIN, "node 1 is running elsewhere")))
             peer.finish()
         else:
-            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), 1)))
+            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), PROTOCOL_VERSION_MAX)))
             await peer.read_messages()
             peer.cut()
         clock.advance_ns(2 * FAST.idle_timeout_ms * NS_PER_MS)

@@ -44,8 +44,6 @@ class Nemesis:
     """Of the nodes, in the place of those that the seed draws."""
     group: str
     """`process`, `network` or `time`. Two of one group never run at once: they would undo each other's work."""
-    release: str
-    """The release with which the cluster starts; empty: this tree."""
 
 
 _GROUPS = {
@@ -73,7 +71,6 @@ def nemesis(
     nodes_min: int = 1,
     chaos: bool = True,
     settings: Mapping[str, object] | None = None,
-    release: str = "",
 ) -> Callable[[Fault], Fault]:
     """Registers a fault."""
 
@@ -82,9 +79,7 @@ def nemesis(
         strike = contextlib.asynccontextmanager(fault)
         assert name not in NEMESES, name
         group = _GROUPS.get(fault.__module__.rpartition(".")[2], "network")
-        NEMESES[name] = Nemesis(
-            name, about, strike, hold, needs, volume, nodes_min, chaos, settings or {}, group, release
-        )
+        NEMESES[name] = Nemesis(name, about, strike, hold, needs, volume, nodes_min, chaos, settings or {}, group)
         return fault
 
     return register

@@ -15,11 +15,9 @@ from faults.nemeses.nemesis import nemesis
 from faults.processes import Node, came_true
 from faults.scene import Scene
 from raftcache.admin.v1 import admin_pb2
-from raftcache.feature_level import NEWEST
 from raftcache.version import VERSION
-from tests.support.releases import ORDER
+from tests.support.releases import NEXT, NEXT_LEVEL, ORDER
 
-RELEASED = "0.2.0"
 MOVE_POINTS = (*MEMBERSHIP_POINTS, *SNAPSHOT_POINTS)
 FAILPOINT_SECONDS = 8.0
 """For the planner to begin a move; then the node crashes anyway."""
@@ -69,24 +67,23 @@ def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
     return info.healthy and info.failure_tolerance >= 1
 
 
-@with_power_cuts("upgrade-power-cut", release=RELEASED)
-@operating("upgrade", release=RELEASED)
+@with_power_cuts("upgrade-power-cut")
+@operating("upgrade")
 async def upgrade(scene: Scene) -> AsyncIterator[str]:
-    """From the last release to this one, at times back and forth, then rolling restarts; amid crashes and partitions."""
+    """From this release to a made-up next one, at times back and forth, then rolling restarts; amid crashes and partitions."""
     cluster = scene.cluster
-    if cluster.release:
+    if not any(node.upgraded for node in scene.nodes):
         if scene.dice.random() < 0.5:
-            await _roll(scene, "upgrade", "--keep-level")
-            await _roll(scene, "upgrade", "--to", RELEASED, release=RELEASED)
-        await _roll(scene, "upgrade")
-        await cluster.until(lambda info: info.feature_level == NEWEST, "the new feature level")
-        cluster.release = ""
+            await _roll(scene, "upgrade", "--to", NEXT, "--keep-level")
+            await _roll(scene, "upgrade", "--to", VERSION, upgraded=False)
+        await _roll(scene, "upgrade", "--to", NEXT)
+        await cluster.until(lambda info: info.feature_level == NEXT_LEVEL, "the new feature level")
         await cluster.hurry_planner()
     await _roll(scene, "restart")
-    yield f"all nodes run {VERSION}"
+    yield f"all nodes run {NEXT}"
 
 
-async def _roll(scene: Scene, *words: str, release: str = "") -> None:
+async def _roll(scene: Scene, *words: str, upgraded: bool = True) -> None:
     """Does what the command says, until it ends."""
     await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
     restarted = set()
@@ -99,7 +96,7 @@ async def _roll(scene: Scene, *words: str, release: str = "") -> None:
             if scene.dice.random() < 0.6:
                 await node.stop()
             _crash(scene, node)
-            node.release = release
+            node.upgraded = upgraded
             await node.start()
             if scene.dice.random() < 0.4:
                 await _mishap(scene, scene.nodes, ORDINARY_POINTS)

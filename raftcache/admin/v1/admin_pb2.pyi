@@ -210,7 +210,7 @@ class GetClusterResponse(_message.Message):
     healthy: _builtins.bool
     """Whether nothing needs attention."""
     feature_level: _builtins.int
-    """What all nodes understand, as a number that grows with upgrades; 0 = the answering node's release does not say."""
+    """What all nodes understand, as a number that grows with upgrades."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """All nodes."""
@@ -233,7 +233,7 @@ class GetClusterResponse(_message.Message):
 
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
-        """`problems` and `notices` with times and advice. Empty if the answering node is older than 0.3.0."""
+        """`problems` and `notices` with times and advice."""
 
     @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:

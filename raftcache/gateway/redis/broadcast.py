@@ -30,8 +30,8 @@ class Broadcast:
         relay.handlers[topic] = lambda message, done: done(answer(message))
 
     def ask(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
-        """`done` gets the answers that came, now or later. Raises: see `Relay.require_level`."""
-        self._relay.require_level()
+        """`done` gets the answers that came, now or later. Raises: see `Relay.require_cluster`."""
+        self._relay.require_cluster()
         clock, table = self._gateway.clock, self._gateway.routes.table()
         nodes = {each.node for each in table.nodes} | {table.this_node}
         awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._patience_ns

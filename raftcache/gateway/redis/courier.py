@@ -127,7 +127,7 @@ class Courier:
             shard, work.operation = owners[work.slot], None
             try:
                 if work.client.namespace != name:
-                    self._front.relay.require_level()
+                    self._front.relay.require_cluster()
                     namespace = self._gateway.routes.namespace(work.client.namespace)
                     name = work.client.namespace
                 work.namespace = namespace

@@ -67,9 +67,9 @@ class Keyspace:
         return b""
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
-        """Calls `done` when every later change will be delivered, or at the deadline. Raises: see `Relay.require_level`."""
+        """Calls `done` when every later change will be delivered, or at the deadline. Raises: see `Relay.require_cluster`."""
         front = self._front
-        front.relay.require_level()
+        front.relay.require_cluster()
         if self._position:
             done(None)
             return

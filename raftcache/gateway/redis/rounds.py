@@ -97,7 +97,7 @@ class Errand:
     def _advance(self, replies: list[Reply]) -> None:
         try:
             if self._rounds is None:
-                self._client.front.relay.require_level()
+                self._client.front.relay.require_cluster()
                 self._rounds = self._begin()
                 self._questions = next(self._rounds)
             else:

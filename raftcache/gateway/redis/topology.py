@@ -87,8 +87,8 @@ class Topology:
         return self._alone_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
-        """Asks all nodes, or joins the round in progress. Raises: see `Relay.require_level`."""
-        self._front.relay.require_level()
+        """Asks all nodes, or joins the round in progress. Raises: see `Relay.require_cluster`."""
+        self._front.relay.require_cluster()
         self._waiting.append(done)
         if len(self._waiting) == 1:
             self._census.ask(b"", self._on_answers)

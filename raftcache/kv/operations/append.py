@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import ValueTooLarge
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
@@ -29,9 +28,6 @@ class Append(TimedWrite):
     namespace: int = DEFAULT_NAMESPACE
     value_bytes_max: int = VALUE_BYTES_CEILING
     """Of the whole value. `check` lowers it to the gateway's setting, which so reaches all replicas through the log."""
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         check_value(self.value, limits)

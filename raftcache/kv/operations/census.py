@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
-from raftcache.feature_level import COMMITS
 from raftcache.ids import Slot
 from raftcache.kv.fields import EXTENDED, FieldReader, FieldWriter
 from raftcache.kv.key_table import KeyTable
@@ -40,9 +39,6 @@ class Census(Operation):
     @staticmethod
     def grows() -> bool:
         return False
-
-    def feature_level(self) -> int:
-        return COMMITS
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         check_namespace(self.namespace, internal=internal)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.feature_level import COMMITS
 from raftcache.ids import Revision, Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -55,9 +54,6 @@ class Commit(Operation):
     changes: list[KeyOperation]
     reply: bytes = b""
     namespace: int = DEFAULT_NAMESPACE
-
-    def feature_level(self) -> int:
-        return COMMITS
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         size, bytes_max = self.request_bytes(), limits.transaction_bytes_max

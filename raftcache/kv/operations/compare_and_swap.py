@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from struct import Struct
 
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
@@ -31,9 +30,6 @@ class CompareAndSwap(TimedWrite):
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
-
-    def feature_level(self) -> int:
-        return CACHE if self.lease else TimedWrite.feature_level(self)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         slot = self.check_key(limits, internal=internal)

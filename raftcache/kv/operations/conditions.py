@@ -8,7 +8,6 @@ from struct import Struct
 from typing import Any, Final, assert_never
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, FieldReader
 from raftcache.kv.layout import MalformedBytes
@@ -127,9 +126,6 @@ class ConditionalWrite(KeyOperation):
 
     conditions: Conditions
     return_previous: bool
-
-    def feature_level(self) -> int:
-        return CACHE if is_guarded(self.conditions) else KeyOperation.feature_level(self)
 
     def has_conditions(self) -> bool:
         return bool(self.conditions)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from raftcache.feature_level import BASE, CACHE
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, TTL_MS, FieldReader, FieldWriter
 from raftcache.kv.layout import DEFAULT_NAMESPACE
@@ -19,9 +18,6 @@ class Get(KeyOperation):
     namespace: int = DEFAULT_NAMESPACE
     max_age_ms: int = 0
     """Of a stale read: a replica whose state may be older leaves the read to the leader; 0: any age."""
-
-    def feature_level(self) -> int:
-        return CACHE if self.max_age_ms else BASE
 
     @staticmethod
     def writes() -> bool:

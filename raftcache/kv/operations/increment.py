@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
@@ -42,9 +41,6 @@ class Increment(TimedWrite):
     def has_conditions(self) -> bool:
         """Whether it has a minimum or a maximum."""
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
-
-    def feature_level(self) -> int:
-        return CACHE if self.has_conditions() else TimedWrite.feature_level(self)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         slot = self.check_key(limits, internal=internal)

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import InvalidRequest, ValueTooLarge
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv import leases
 from raftcache.kv.changes import ChangeKind
@@ -32,9 +31,6 @@ class LeaseOperation(Operation):
     def carry_out(self, table: KeyTable) -> Result:
         """Do it. Raises: `LeaseExpired`; then nothing has changed."""
         raise NotImplementedError
-
-    def feature_level(self) -> int:
-        return CACHE
 
 
 class _ById(LeaseOperation):

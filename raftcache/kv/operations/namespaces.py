@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot, Term
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.fields import STAMPED, FieldReader, FieldWriter
@@ -30,9 +29,6 @@ class SetNamespaces(SystemOperation):
             return False
         namespaces.adopt(new)
         return True
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         if not internal:

@@ -53,7 +53,7 @@ class Operation:
         return True
 
     def feature_level(self) -> int:
-        """What the cluster must have reached before anybody may ask for it: older releases cannot read it."""
+        """The feature level that the cluster must have before a client may use this operation."""
         return BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

@@ -6,7 +6,6 @@ from struct import Struct, pack, unpack_from
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import BASE, CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, EXTENDED, KEY, LEASE, STAMPED, TTL, TTL_MS, VALUE, FieldReader, FieldWriter
@@ -29,7 +28,6 @@ from raftcache.kv.operations.conditions import (
     all_hold,
     bytes_of,
     encode_conditions,
-    is_guarded,
     read_conditions,
 )
 from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
@@ -60,9 +58,6 @@ class Put(ConditionalWrite):
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
-
-    def feature_level(self) -> int:
-        return CACHE if self.ttl_ms or self.ttl_kind or self.lease or is_guarded(self.conditions) else BASE
 
     def is_plain(self) -> bool:
         """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
@@ -130,9 +125,6 @@ class PutMany(Operation):
     ttl_ms: int = 0
     """Of each key, fixed."""
     namespace: int = DEFAULT_NAMESPACE
-
-    def feature_level(self) -> int:
-        return CACHE if self.ttl_ms or self.namespace else BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         keys, values = self.keys, self.values

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 
-from raftcache.feature_level import CACHE
 from raftcache.ids import Revision, Slot
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -43,9 +42,6 @@ class DeleteMany(Operation):
     @staticmethod
     def grows() -> bool:
         return False
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         for key in self.keys:
@@ -99,9 +95,6 @@ class PickKey(Operation):
     @staticmethod
     def grows() -> bool:
         return False
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         check_namespace(self.namespace, internal=internal)

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import REPAIR
 from raftcache.ids import Revision, Slot
 from raftcache.kv.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.kv.key_table import KeyTable
@@ -63,9 +62,6 @@ class Restore(Operation):
                 lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
             table.note(saved.key, self.namespace, saved.value, lifetime, saved.version)
         return WriteResult(table.revision)
-
-    def feature_level(self) -> int:
-        return REPAIR
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         if not internal:

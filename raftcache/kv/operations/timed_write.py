@@ -1,6 +1,5 @@
 """What all writes have in common that can give their key a TTL."""
 
-from raftcache.feature_level import BASE, CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.lifetime import Lifetime, TtlKind, check_ttl
@@ -16,9 +15,6 @@ class TimedWrite(KeyOperation):
 
     ttl_ms: int
     ttl_kind: TtlKind
-
-    def feature_level(self) -> int:
-        return CACHE if self.ttl_ms or self.ttl_kind else BASE
 
     def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
         check_ttl(self.ttl_ms, self.ttl_kind)

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
@@ -72,9 +71,6 @@ class TimeToLive(KeyOperation):
     @staticmethod
     def grows() -> bool:
         return False
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def evaluate(self, state: Evaluation) -> GetResult:
         entry = state.get(self.key)

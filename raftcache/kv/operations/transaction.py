@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
-from raftcache.feature_level import BASE, CACHE
+from raftcache.feature_level import BASE
 from raftcache.ids import Slot
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -16,7 +16,6 @@ from raftcache.kv.operations.conditions import (
     all_hold,
     bytes_of,
     encode_conditions,
-    is_guarded,
     read_conditions,
 )
 from raftcache.kv.operations.operation import (
@@ -48,8 +47,6 @@ class Transaction(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def feature_level(self) -> int:
-        if is_guarded(self.conditions):
-            return CACHE
         return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

@@ -9,7 +9,6 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import CACHE
 from raftcache.ids import Slot, Term
 from raftcache.kv import leases
 from raftcache.kv.changes import ChangeKind
@@ -46,9 +45,6 @@ class KeyUpkeep(Operation):
     @staticmethod
     def grows() -> bool:
         return False
-
-    def feature_level(self) -> int:
-        return CACHE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         if not internal:

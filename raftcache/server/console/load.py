@@ -16,8 +16,7 @@ from itertools import accumulate, zip_longest
 from typing import TypeVar
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError, UnsupportedVersion
-from raftcache.feature_level import LOAD_HISTORY
+from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
 from raftcache.kv.slots import slot_of
 from raftcache.node.answers import unwrap, wrap
@@ -141,8 +140,7 @@ async def of_cluster(host: Host, *, key_names: bool) -> Document:
 
 
 async def _ask_all(host: Host) -> dict[NodeId, Document]:
-    if host.running().feature_level < LOAD_HISTORY:
-        raise UnsupportedVersion(f"load and latency need feature level {LOAD_HISTORY}: `raftcache upgrade` raises it")
+    nodes = host.running().directory.nodes
     deadline_ns = host.clock.monotonic_ns() + ASK_TIMEOUT_NS
     reports = {}
 
@@ -153,7 +151,7 @@ async def _ask_all(host: Host) -> dict[NodeId, Document]:
             )
 
     async with asyncio.TaskGroup() as tasks:
-        for node in host.running().directory.nodes:
+        for node in nodes:
             tasks.create_task(ask(node), name=f"load of {node}")
     return reports
 
