@@ -71,6 +71,8 @@ class Gateway:
     settings: GatewaySettings
     authorizer: Authorizer = ALLOW_ALL
     unfinished: Unfinished = field(default_factory=Unfinished)
+    tracing: bool = False
+    """Whether this node makes spans. If not, nobody looks for a caller's trace context."""
 
     def deadline_of(self, deadline_ns: int, now_ns: int) -> int:
         """The deadline that a caller's `deadline_ns` comes to. Raises: `DeadlineExpired`."""
@@ -98,7 +100,13 @@ class Gateway:
         operation, stamp, consistency = decoded
         slot = operation.check(self.kv_limits)
         self.authorize(peer, method, operation)
-        return Request(None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency)
+        return Request(
+            None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency, traceparent=self.traceparent(peer)
+        )
+
+    def traceparent(self, peer: Peer) -> str:
+        """The W3C trace context in the caller's metadata, unchecked; empty if there is none or tracing is off."""
+        return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
         """Asks the authorization hook, unless it allows everything. Raises: `Unauthenticated`, `PermissionDenied`."""

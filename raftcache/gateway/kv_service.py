@@ -219,7 +219,8 @@ class _Attachment:
         operation.check(self._gateway.kv_limits)
         self._gateway.authorize(call.peer, call.method, operation)
         token: _Token = (call, operation)
-        self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard))
+        traceparent = self._gateway.traceparent(call.peer)
+        self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
     def _shard_map(self, call: Call, deadline_ns: int) -> None:
         gateway = self._gateway

@@ -105,6 +105,7 @@ class PutBatch:
         namespace: int,
     ) -> None:
         self.call = call
+        self._traceparent = gateway.traceparent(call.peer)
         self._namespace = namespace
         self._gateway = gateway
         self._puts = puts
@@ -145,6 +146,7 @@ class PutBatch:
             shard=shard,
             stamp=stamp,
             here_only=stamp is not None,
+            traceparent=self._traceparent,
         )
 
     def take(self, positions: Sequence[int], reply: Reply) -> list[Request]:
@@ -202,6 +204,7 @@ class PutBatch:
             slot_of(key),
             self._deadline_ns,
             stamp=puts.stamp(position),
+            traceparent=self._traceparent,
         )
 
     def answer(self) -> bytes | None:

@@ -145,7 +145,11 @@ class RoundsCall:
 
     def _ask(self, questions: dict[ShardId, Operation]) -> None:
         self._asked, self._replies = len(questions), {}
-        requests = [Request(shard, each, SHARD_WIDE, self._deadline_ns, shard) for shard, each in questions.items()]
+        traceparent = self._gateway.traceparent(self._call.peer)
+        requests = [
+            Request(shard, each, SHARD_WIDE, self._deadline_ns, shard, traceparent=traceparent)
+            for shard, each in questions.items()
+        ]
         self._gateway.node.submit(requests, self)
 
 

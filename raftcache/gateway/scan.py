@@ -83,11 +83,13 @@ class ScanCall:
         gateway.authorize(call.peer, call.method, Scan(request.lo, hi))
         consistency = consistency_of(request.consistency)
         namespace = gateway.routes.namespace(request.namespace)
-        requests = []
+        requests, traceparent = [], gateway.traceparent(self._call.peer)
         for shard, lo in places.items():
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)
             scan.check(limits)
-            requests.append(Request(shard, scan, SHARD_WIDE, deadline_ns, shard=shard, consistency=consistency))
+            requests.append(
+                Request(shard, scan, SHARD_WIDE, deadline_ns, shard, consistency=consistency, traceparent=traceparent)
+            )
         self._asked = len(requests)
         gateway.node.submit(requests, self)
 

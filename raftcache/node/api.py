@@ -78,8 +78,10 @@ class Request:
     """Of what came from another node: where none is left a read is not done, and is asked for again."""
     hold: Hold | None = None
     """Counts only for a write that is `here_only`."""
+    traceparent: str = ""
+    """The W3C trace context of the caller's span, or of the span at the node that forwarded it; empty if there is none."""
     span: Span | None = None
-    """Its gateway span, when tracing is on."""
+    """Its span at this node, when tracing is on."""
     cost: int = 0
     """Bytes it holds in memory, roughly."""
     reply_cost: int = 0

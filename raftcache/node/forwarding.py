@@ -28,11 +28,13 @@ AGAIN = {"again": "payload"}
 _HEAD = struct.Struct("<BII")  # format, shard, count
 _REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
 _STAMP = struct.Struct("<QQQ")
+_TRACEPARENT = struct.Struct("55s")
 _REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
 
 _HAS_STAMP = 1
 _STALE = 2
 _WHOLE_SHARD = 4
+_TRACED = 8
 
 _MS = 1_000_000
 
@@ -47,12 +49,17 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
             flags |= _WHOLE_SHARD
         if request.stamp is not None:
             flags |= _HAS_STAMP
+        traceparent = request.span.traceparent() if request.span is not None and request.span.recording else ""
+        if traceparent:
+            flags |= _TRACED
         left_ms = min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF)
         parts.append(_REQUEST.pack(flags, request.slot, left_ms, len(body)))
         parts.append(body)
         if request.stamp is not None:
             stamp = request.stamp
             parts.append(_STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked))
+        if traceparent:
+            parts.append(_TRACEPARENT.pack(traceparent.encode()))
     return b"".join(parts)
 
 
@@ -85,6 +92,10 @@ def decode_requests(
             if flags & _HAS_STAMP:
                 stamp = SessionStamp(*_STAMP.unpack_from(payload, at))
                 at += _STAMP.size
+            traceparent = ""
+            if flags & _TRACED:
+                traceparent = _TRACEPARENT.unpack_from(payload, at)[0].decode("ascii")
+                at += _TRACEPARENT.size
             whole_shard = bool(flags & _WHOLE_SHARD)
             if not (0 <= slot < SLOT_COUNT or (slot == SHARD_WIDE and whole_shard)):
                 raise ValueError(f"a forwarded request is for slot {slot}")
@@ -99,6 +110,7 @@ def decode_requests(
                     consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
                     here_only=True,
                     room=room,
+                    traceparent=traceparent,
                 )
             )
     except struct.error as error:

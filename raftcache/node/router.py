@@ -31,7 +31,7 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.kv.limits import TRANSACTION_REPLY_BYTES_CEILING
 from raftcache.kv.operations import SYSTEM_NAMESPACE, ObserveLock, Operation, Put, Restore, SetNamespaces, Transaction
 from raftcache.node.agenda import Agenda
-from raftcache.node.api import Consistency, ReplySink, Request
+from raftcache.node.api import Consistency, ReplySink, Request, Submit
 from raftcache.node.disk_room import DiskRoom
 from raftcache.node.forwarding import (
     AGAIN,
@@ -49,6 +49,7 @@ from raftcache.node.replica import Replica
 from raftcache.node.requests import Requests
 from raftcache.node.restoration import RESTORING
 from raftcache.node.surroundings import Surroundings
+from raftcache.node.tracing import TracedSubmit
 
 FORWARD_OPERATIONS_MAX = 1000
 """Operations in one forwarded payload; with `FORWARD_BYTES_MAX` keeps a frame far below the transport's bound."""
@@ -71,6 +72,7 @@ class Router:
         self._forward_bytes_max = min(FORWARD_BYTES_MAX, self._settings.frame_bytes_max // 2)
         self._clock = surroundings.clock
         self._network = surroundings.network
+        self._tracer = surroundings.tracer
         self._places = places
         self._agenda = agenda
         self._room = room
@@ -323,7 +325,8 @@ class Router:
 
         shard, requests = decode_requests(payload, self._clock.monotonic_ns(), crowded)
         if requests:
-            self.submit(requests, AnswerSink(shard, len(requests), respond, collected))
+            entrance: Submit = TracedSubmit(self, self._tracer, forwarded=True) if self._tracer.active else self
+            entrance.submit(requests, AnswerSink(shard, len(requests), respond, collected))
         else:
             respond(encode_replies(shard, [], bytes_max=REPLY_BYTES_MAX))
         if self._requests.closed:

@@ -5,7 +5,8 @@
                   replicate: append ──► commit    apply: ──►          (per entry, linked to its recorded requests)
                   fsync: write + fdatasync                            (per batch of the node, linked likewise)
 
-Caveat: a forwarded request is a new trace at the leader's node; the two are matched by shard and index.
+The gateway span is a child of the caller's span, if the call names one. A recorded request that is forwarded gets a span `forwarded`
+at the other node, between gateway and propose. Spans of entries and batches serve many traces, so they are linked and have no parent.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,7 +15,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId
 from raftcache.node.api import Reply, ReplySink, Request, Submit
 from raftcache.raft.messages import Entry
-from raftcache.telemetry.names import SPAN_APPLY, SPAN_GATEWAY, SPAN_PROPOSE, SPAN_REPLICATE
+from raftcache.telemetry.names import SPAN_APPLY, SPAN_FORWARDED, SPAN_GATEWAY, SPAN_PROPOSE, SPAN_REPLICATE
 from raftcache.telemetry.tracing import Span, Tracer
 
 
@@ -67,9 +68,11 @@ class EntryTraces:
 
 
 class TracedSubmit:
-    """Puts a gateway span around each request on its way to the node. Only in place when tracing is on."""
+    """Puts a span around each request on its way to the node, as a child of its `traceparent`. Only in place when tracing is on."""
 
-    def __init__(self, node: Submit, tracer: Tracer) -> None:
+    def __init__(self, node: Submit, tracer: Tracer, *, forwarded: bool = False) -> None:
+        """With `forwarded`, the requests come from another node, which has decided whether they are recorded."""
+        self._forwarded = forwarded
         self._node = node
         self._tracer = tracer
 
@@ -77,7 +80,10 @@ class TracedSubmit:
         """See `node.api.Submit`."""
         spans: dict[int, Span] = {}
         for request in requests:
-            request.span = self._tracer.start(SPAN_GATEWAY)
+            if self._forwarded and not request.traceparent:
+                continue
+            name = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY
+            request.span = self._tracer.start(name, traceparent=request.traceparent)
             request.span.set("operation", type(request.operation).__name__)
             spans[id(request.token)] = request.span
         self._node.submit(requests, _TracedSink(sink, spans))

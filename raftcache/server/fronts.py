@@ -123,6 +123,7 @@ def fronts_of(
         clock=clock,
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
+        tracing=tracer.active,
     )
     clients = Clients(
         client_limits(config, descriptors_max=descriptors_max),

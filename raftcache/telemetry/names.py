@@ -151,6 +151,8 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
 
 SPAN_GATEWAY = "gateway"
 """One request at the node that the client spoke to."""
+SPAN_FORWARDED = "forwarded"
+"""The same request at the node that it was forwarded to."""
 SPAN_PROPOSE = "propose"
 """From the hand-over to the shard's leader until the reply is known."""
 SPAN_FSYNC = "fsync"
@@ -160,7 +162,7 @@ SPAN_REPLICATE = "replicate"
 SPAN_APPLY = "apply"
 """One entry's application to the state machine."""
 
-SPANS = (SPAN_GATEWAY, SPAN_PROPOSE, SPAN_FSYNC, SPAN_REPLICATE, SPAN_APPLY)
+SPANS = (SPAN_GATEWAY, SPAN_FORWARDED, SPAN_PROPOSE, SPAN_FSYNC, SPAN_REPLICATE, SPAN_APPLY)
 
 
 # --- Metrics ------------------------------------------------------------------------------------------------------

@@ -41,6 +41,7 @@ from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.lives import Lives
 from raftcache.storage.state import OutgoingCheckpoint
 from raftcache.storage.wal import WalConfig
+from raftcache.telemetry.tracing import NO_TRACER, Tracer
 from raftcache.transport.codec import decode_section
 from tests.simulation.clock import ManualClock
 from tests.simulation.disk import SimulatedCrash, SimulatedDisk
@@ -358,6 +359,7 @@ class Node:
             memory_free=lambda: self.memory_free,
             fatal=self.fatal,
             observer=self.observer,
+            tracer=self.nodes.tracer,
             realm=self.realm,
         )
         entry = DirectoryNode(self.node, self.name or f"n{self.node}", self.address, self.address, self.address)
@@ -409,11 +411,13 @@ class Nodes:
         init: bool = True,
         seed: int = 1,
         segment_bytes: int = 256 << 10,
+        tracer: Tracer = NO_TRACER,
         **overrides: object,
     ) -> None:
         self.random = random.Random(seed)
         self.settings = replace(settings, **overrides)  # type: ignore[arg-type]
         self.segment_bytes = segment_bytes
+        self.tracer = tracer
         self.nodes: dict[NodeId, Node] = {}
         self.cuts: set[tuple[NodeId, NodeId]] = set()
         self.mail: deque[tuple[NodeId, NodeId, Callable[[Node], None]]] = deque()

@@ -1,0 +1,73 @@
+"""The spans of a request belong to its caller's trace, at the gateway and at the node that it is forwarded to."""
+
+from dataclasses import replace
+
+import pytest
+from google.protobuf.message import Message
+
+from raftcache.edge.handlers import Refusal
+from raftcache.kv.operations import Put, WriteResult
+from raftcache.kv.slots import slot_of
+from raftcache.node.api import Request
+from raftcache.node.tracing import TracedSubmit
+from raftcache.v1 import kv_pb2, lease_pb2
+from tests.gateway.memory_node import MemoryNode, NobodyPeer
+from tests.gateway.test_kv_service import Caller, get_item, put_item
+from tests.node.nodes import TIMEOUT_NS, Asked, Nodes
+from tests.telemetry.test_tracing import recorded
+
+TRACE, CALLER_SPAN = 0x1234567890ABCDEF1234567890ABCDEF, 0x1234567890ABCDEF
+SAMPLED = f"00-{TRACE:032x}-{CALLER_SPAN:016x}-01"
+
+CALLS: list[tuple[str, Message]] = [
+    ("Get", kv_pb2.GetRequest(key=b"k")),
+    ("Put", kv_pb2.PutRequest(key=b"k")),
+    ("Batch", kv_pb2.BatchRequest(operations=[put_item(b"a", b"1"), put_item(b"b", b"2")])),
+    ("Batch", kv_pb2.BatchRequest(operations=[put_item(b"a", b"1"), get_item(b"b")])),
+    ("Scan", kv_pb2.ScanRequest()),
+    ("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"a", hi=b"b")),
+    ("OpenSession", kv_pb2.OpenSessionRequest(key=b"k")),
+    ("GrantLease", lease_pb2.GrantLeaseRequest(key=b"k", ttl_ms=10_000)),
+]
+
+
+@pytest.mark.parametrize(("method", "message"), CALLS)
+def test_every_request_of_a_call_is_a_child_of_the_callers_span(
+    method: str, message: Message, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller has decided that the call is sampled, so the node's ratio of 0 does not count."""
+    monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": SAMPLED})
+    node, (tracer, exporter) = MemoryNode(), recorded(0.0)
+    caller = Caller(node, replace(node.gateway(), node=TracedSubmit(node, tracer), tracing=True))
+    assert not isinstance(caller.answer(method, message), Refusal)
+    parents = [(span.context.trace_id, span.parent.span_id) for span in exporter.get_finished_spans() if span.parent]
+    assert [(TRACE, CALLER_SPAN)] * len(node.requests) == parents != []
+
+
+def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[str, str]]:
+    """The name of each span in the caller's trace, and the name of its parent."""
+    tracer, exporter = recorded(ratio)
+    nodes = Nodes(3, tracer=tracer)
+    leader = nodes.lead()
+    follower = next(node for node in nodes if node is not leader)
+    assert follower.host is not None
+    deadline_ns = follower.clock.monotonic_ns() + TIMEOUT_NS
+    asked = Asked(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
+    TracedSubmit(follower.host, tracer).submit([asked.request], asked)
+    nodes.until(lambda: bool(asked.replies), "the put is answered")
+    assert isinstance(asked.result, WriteResult)
+    spans = exporter.get_finished_spans()
+    assert bool(spans) == any(span.context.trace_id == TRACE for span in spans), "there are only other traces"
+    names = {CALLER_SPAN: "caller"} | {span.context.span_id: span.name for span in spans}
+    return sorted((span.name, names[span.parent.span_id]) for span in spans if span.parent)
+
+
+def test_a_forwarded_request_stays_in_the_callers_trace() -> None:
+    """The leader's spans descend from the gateway's, though neither node would have sampled the request."""
+    expected = [("forwarded", "gateway"), ("gateway", "caller"), ("propose", "forwarded")]
+    assert expected == spans_of_a_forwarded_put(SAMPLED, ratio=0.0)
+
+
+def test_a_request_that_its_caller_did_not_sample_is_recorded_nowhere() -> None:
+    """The leader does not decide again by its own ratio."""
+    assert [] == spans_of_a_forwarded_put(SAMPLED.removesuffix("01") + "00", ratio=1.0)
