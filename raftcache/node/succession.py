@@ -15,7 +15,7 @@ from functools import partial
 from itertools import cycle
 
 from raftcache.addresses import parse_address
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
+from raftcache.errors import IdentityMismatch, InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.node.answers import unwrap
 from raftcache.node.directory import Directory, DirectoryNode, NodeState, spans, with_node
@@ -183,6 +183,8 @@ class Successions:
         self._places = places
         self._directory = directory
         self._ticks = 0
+        self._reported: set[NodeId] = set()
+        """The members at whose addresses a stranger answers, and was reported."""
 
     def tick(self) -> None:
         """Looks for successors."""
@@ -190,17 +192,25 @@ class Successions:
         catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
         if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.leads:
             return
+        self._reported = {
+            node for node in self._reported if node in directory.nodes and self._network.stranger_at(node)
+        }
         for node, listed in directory.nodes.items():
             if listed.state is not NodeState.LEAVING and self._network.stranger_at(node):
                 self._ask(listed, KIND_IDENTIFY, b"{}", partial(self._on_identified, listed))
 
     def _on_identified(self, listed: DirectoryNode, answer: bytes | RaftCacheError) -> None:
+        if isinstance(answer, IdentityMismatch):
+            self._report_stranger(listed, answer.message)
         if isinstance(answer, RaftCacheError):
             return
         try:
             found = decode_identified(listed.peer_address, unwrap(answer))
         except (RaftCacheError, ValueError, KeyError, TypeError):
             return
+        succeeds = takes_the_place(self._places.directory, listed, found, self._surroundings.realm)
+        if not succeeds and found.entry.node != listed.node:
+            self._report_stranger(listed, f"it is node {found.entry.name} ({found.entry.node})")
 
         def transform(directory: Directory) -> Directory:
             unchanged = directory.nodes.get(listed.node) == listed
@@ -211,6 +221,14 @@ class Successions:
             return directory
 
         self._directory.update(transform, partial(self._invite, found.entry))
+
+    def _report_stranger(self, listed: DirectoryNode, reason: str) -> None:
+        """Warns once for as long as the stranger stays, unless the member has changed since it was asked for."""
+        if listed.node not in self._reported and self._places.directory.nodes.get(listed.node) == listed:
+            self._reported.add(listed.node)
+            self._surroundings.observer.event(
+                "address_taken", member=listed.name, address=listed.peer_address, reason=reason
+            )
 
     def _invite(self, entry: DirectoryNode, outcome: Directory | RaftCacheError) -> None:
         """A successor that misses this stays a stranger, so it is asked and invited again."""

@@ -67,6 +67,10 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
         "The data directory had forgotten votes or writes. Its files are kept aside, and it starts over as a new node.",
     ),
     "node_replacing": (Level.WARNING, "An empty node has a member's name and address: it gets that member's replicas."),
+    "address_taken": (
+        Level.WARNING,
+        "A node that cannot replace a `member` answers at that member's `address`; `reason` says what it is.",
+    ),
     "op_filed": (Level.INFO, "An operator, the planner or the cluster has asked for a change."),
     "op_ended": (Level.INFO, "An op is done, was cancelled or has failed."),
     "joined_cluster": (Level.INFO, "The node became a member of a cluster; from now on its data belongs to it."),
@@ -121,12 +125,17 @@ EVENTS: Mapping[str, tuple[Level, str]] = {
     "backup_copy_failed": (Level.WARNING, "A copy for a backup was given up; the backup tries another replica."),
     "snapshot_sent": (Level.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
     "snapshot_not_sent": (Level.WARNING, "A snapshot did not arrive; the leader sends it again."),
+    "snapshot_deferred": (Level.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
     "snapshot_installed": (Level.INFO, "A replica's state was replaced by its leader's snapshot."),
     "snapshot_refused": (Level.WARNING, "An incoming snapshot was damaged or not expected."),
     "snapshot_unreadable": (Level.WARNING, "A checkpoint could not be read to be sent."),
     # The network.
     "peer_connected": (Level.INFO, "A connection to another node is up, and its identity is verified."),
     "peer_unreachable": (Level.WARNING, "Another node cannot be reached; the node keeps trying."),
+    "peer_displaced": (
+        Level.INFO,
+        "Another node answers at a member's address, as it does when that member is replaced.",
+    ),
     "peer_disconnected": (Level.INFO, "A connection to another node ended."),
     "peer_message_too_large": (Level.WARNING, "A Raft message exceeds what the other node takes, and was dropped."),
     "peer_refused": (

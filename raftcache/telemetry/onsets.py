@@ -22,7 +22,7 @@ class Trouble(NamedTuple):
 
 
 TROUBLES = (
-    Trouble("node_down", "peer", ("peer_disconnected", "peer_unreachable"), ("peer_connected",)),
+    Trouble("node_down", "peer", ("peer_disconnected", "peer_unreachable", "peer_displaced"), ("peer_connected",)),
     Trouble("node_refused", "peer", ("peer_refused",), ("peer_connected",)),
     Trouble("disk_full", "", ("disk_low",), ("disk_low", "disk_recovered")),
     Trouble("memory_full", "", ("memory_low",), ("memory_recovered",)),

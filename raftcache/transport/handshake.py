@@ -161,14 +161,15 @@ def judge_hello(
             f"node {mine.node} speaks the peer protocol {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}, "
             f"node {theirs.node} speaks {hello.version_min} to {hello.version_max}: upgrade the older one by single steps",
         )
+    if hello.target not in (ANY_NODE, mine.node):
+        # This comes before the check for a copy: a successor dials the node that had its address, and reaches itself.
+        return HelloRefusal(Refused.TARGET, f"this address belongs to node {mine.node}, not to node {hello.target}")
     if theirs.node == mine.node and hello.purpose is not Purpose.ERRAND:
         # An errand goes to whoever lives at an address, and that may be oneself: `init` asks every first member.
         return HelloRefusal(
             Refused.SELF,
             f"node {mine.node} was dialed by its own id: either the address is its own, or a data directory was copied",
         )
-    if hello.target not in (ANY_NODE, mine.node):
-        return HelloRefusal(Refused.TARGET, f"this address belongs to node {mine.node}, not to node {hello.target}")
     if theirs.cluster != mine.cluster and NO_CLUSTER not in (theirs.cluster, mine.cluster):
         return HelloRefusal(
             Refused.CLUSTER,

@@ -321,7 +321,9 @@ class Link:
         if self.error != self._reported and not self._closed and self.node != ANY_NODE:
             self._reported = self.error
             address = "unknown" if self._dialed is None else format_address(self._dialed)
-            self._local.report("peer_unreachable", peer=self.node, address=address, error=self.error)
+            # Another node at the address is the first step of a repair. The catalog's leader warns if it is not.
+            event = "peer_displaced" if self.displaced else "peer_unreachable"
+            self._local.report(event, peer=self.node, address=address, error=self.error)
         # An errand asks one address, and nobody else can answer it: who refuses there is not merely out of reach.
         if self.node == ANY_NODE and isinstance(error, (IdentityMismatch, UnsupportedVersion)):
             self._to_rest(error)

@@ -231,14 +231,15 @@ class LocalNode:
         self.remember(node, theirs.life)
 
     def refused(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
-        """Somebody who calls itself `node` was not let in."""
+        """Records that somebody who calls itself `node` was not let in. A `blameless` refusal is left to the dialer to report."""
         if blameless:
             self.blameless.add(node)
         else:
             self.blameless.discard(node)
         if self.refusals.get(node) != why:
             self.refusals[node] = why
-            self.report("peer_refused", peer=node, error=why)
+            if not blameless:
+                self.report("peer_refused", peer=node, error=why)
 
     def remember(self, node: NodeId, life: Met) -> None:
         """The node is in this life, and its disk is so far."""

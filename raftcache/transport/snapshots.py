@@ -279,7 +279,7 @@ class OutgoingSnapshots:
         """Begins to send. `on_done` is called once, later, on the loop; the source is not used after that."""
         key = shard, message.to
         if key in self._tasks or len(self._tasks) >= self._local.settings.snapshots_out_max:
-            self._local.report("snapshot_not_sent", peer=node, shard=shard, error="too many snapshots are on their way")
+            self._local.report("snapshot_deferred", peer=node, shard=shard, error="too many snapshots are on their way")
             asyncio.get_running_loop().call_soon(on_done, False)
             return
         task = self._local.tasks.create_task(
@@ -309,6 +309,8 @@ class OutgoingSnapshots:
             good = True
         except TimeoutError:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error="the receiver does not go on")
+        except Overloaded as busy:
+            self._local.report("snapshot_deferred", peer=node, shard=shard, error=busy.message)
         except (OSError, UnicodeError, RaftCacheError) as error:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error=reason_of(error))
         finally:

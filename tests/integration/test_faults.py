@@ -155,7 +155,7 @@ def test_wiped_node_does_not_come_back_under_its_old_name(three: Cluster) -> Non
     assert before != identity["node"]
     assert 0 == identity["cluster"]
     wait_until(
-        lambda: any("belongs to node" in str(event["error"]) for event in three.nodes[0].events("peer_unreachable")),
+        lambda: any("belongs to node" in str(event["error"]) for event in three.nodes[0].events("peer_displaced")),
         "another node to see that the address is somebody else's",
     )
     with pytest.raises(grpc.RpcError) as refused:

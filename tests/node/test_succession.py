@@ -69,6 +69,7 @@ def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: Nodes) ->
     until_members(nodes, nodes[1], nodes[2], new)
     assert "n3" == nodes[1].engine.directory.nodes[new.node].name
     assert first_unused <= min(new.engine.replicas)
+    assert [] == nodes[1].observer.of("address_taken")
 
 
 @pytest.mark.parametrize(("name", "realm"), [("other", ""), ("n3", "staging")])
@@ -77,6 +78,7 @@ def test_stranger_at_a_members_address_is_left_alone(nodes: Nodes, name: str, re
     empty_node(nodes, name=name, realm=realm, at=nodes[3])
     nodes.tick(40)
     assert 1 == nodes[1].engine.directory.epoch
+    assert ["n3"] == [event["member"] for event in nodes[1].observer.of("address_taken")]
 
 
 def test_build_that_takes_any_stranger_is_caught(nodes: Nodes) -> None:

@@ -56,8 +56,8 @@ async def test_address_of_somebody_else_is_refused() -> None:
         net.book[NodeId(3)] = two.address
         one.network.send(NodeId(3), ShardId(1), heartbeat())
         one.network.flush()
-        await one.until(lambda: bool(one.reported("peer_unreachable")))
-        assert one.reported("peer_unreachable") == ["this address belongs to node 2, not to node 3"]
+        await one.until(lambda: bool(one.reported("peer_displaced")))
+        assert one.reported("peer_displaced") == ["this address belongs to node 2, not to node 3"]
         assert two.messages == []
 
 
@@ -66,8 +66,8 @@ async def test_node_that_dials_a_former_owner_of_the_address_has_no_problem() ->
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         net.book[NodeId(3)] = two.address
-        await one.beat_until(3, lambda: bool(one.reported("peer_unreachable")))
-        assert two.reported("peer_refused") == ["this address belongs to node 2, not to node 3"]
+        await one.beat_until(3, lambda: bool(one.reported("peer_displaced")))
+        assert [] == two.reported("peer_refused") + one.reported("peer_unreachable")
         assert two.network.refusals() == {}
 
 
@@ -76,21 +76,22 @@ async def test_node_that_was_taken_for_another_learns_where_the_dialer_is() -> N
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         net.book[NodeId(3)] = two.address
-        await one.beat_until(3, lambda: bool(one.reported("peer_unreachable")))
+        await one.beat_until(3, lambda: bool(one.reported("peer_displaced")))
         assert two.heard("found", 1) == 0
         await one.beat_until(2, lambda: bool(two.messages))
         await one.beat_until(3, lambda: two.heard("found", 1) > 0)
 
 
 async def test_own_address_under_another_name_is_refused() -> None:
-    """A stale hint may lead a node to itself."""
+    """A successor dials its predecessor at its own address, which is no sign of a copied data directory."""
     async with rig() as net:
         one = await net.node(1)
         net.book[NodeId(3)] = one.address
         one.network.send(NodeId(3), ShardId(1), heartbeat())
         one.network.flush()
-        await one.until(lambda: bool(one.reported("peer_unreachable")))
-        assert "its own id" in one.reported("peer_unreachable")[0]
+        await one.until(lambda: bool(one.reported("peer_displaced")))
+        assert ["this address belongs to node 1, not to node 3"] == one.reported("peer_displaced")
+        assert [] == one.reported("peer_refused") + one.reported("peer_unreachable")
         # `status` would say for good that the others do not let it in.
         assert one.network.refusals() == {}
 

@@ -385,11 +385,12 @@ async def test_receiver_takes_a_few_at_once() -> None:
     receiver = Receiver(verdict=None)
     async with rig() as net:
         one = await net.node(1)
-        await net.node(2, replace(FAST, snapshots_in_max=1), begin_snapshot=receiver.begin)
+        two = await net.node(2, replace(FAST, snapshots_in_max=1), begin_snapshot=receiver.begin)
         one.network.send_snapshot(TWO, SHARD, offer(21), Source(b"x"), lambda ok: None)
         await receiver.until(lambda: bool(receiver.sinks))
         assert not await transfer(one, Source(b"x"), offer(22))
-        assert "as many snapshots as it may" in one.reported("snapshot_not_sent")[0]
+        assert "as many snapshots as it may" in one.reported("snapshot_deferred")[0]
+        assert [] == one.reported("snapshot_not_sent") + two.reported("peer_refused")
 
 
 async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
