@@ -67,7 +67,7 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     """Add a fresh node to the cluster, or all nodes of a host.
 
     PEER_ADDRESS is where it listens for other nodes. It holds no data at first; the cluster moves its share to it
-    after a minute (balance.after). For a node that is a member already, the command updates its addresses.
+    after a minute (balance.after), or the command says why not. For a node that is a member already, the command updates its addresses.
 
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
@@ -81,16 +81,14 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
 
     check_address(peer_address, "PEER_ADDRESS")
     with reported(writes=True), AdminClient(patient(ctx, target, JOIN_SECONDS)) as admin:
-        members = {each.node: each for each in admin.cluster().nodes}
         request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
-        identity = admin.when_started(lambda: admin.join_node(request)).node
+        joined = admin.when_started(lambda: admin.join_node(request))
     if output == JSON:
-        write_json("node-join", {"node": str(identity), "peer_address": peer_address})
-    elif (member := members.get(identity)) is None:
-        click.echo(f"node {identity} at {peer_address} has joined; `raftcache status` shows it")
+        write_json(
+            "node-join", {"node": str(joined.node), "peer_address": peer_address, "description": joined.description}
+        )
     else:
-        state = "" if member.state in ("", "active") else f", and is still {member.state}"
-        click.echo(f"node {member.name} ({identity}) at {peer_address} is a member already{state}")
+        click.echo(joined.description)
 
 
 @node.command()

@@ -134,7 +134,8 @@ class AdminService:
         return int(self._gateway.routes.cluster() or cluster)
 
     async def _join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
-        return admin_pb2.JoinNodeResponse(node=await self._administration.node_join(request.peer_address))
+        joined = await self._administration.node_join(request.peer_address)
+        return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
 
     async def _replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
         origin = Origin(reason=request.reason, key=request.key)

@@ -22,7 +22,7 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import slot_of
-from raftcache.node.api import ClusterInfo, Filed, ShardInfo
+from raftcache.node.api import ClusterInfo, Filed, Joined, ShardInfo
 from raftcache.node.backup_administration import BackupAdministrator
 from raftcache.node.capacity import Space, check_capacity
 from raftcache.node.cluster_changes import Change, ReplicaChange
@@ -32,12 +32,12 @@ from raftcache.node.directory import (
     Directory,
     DirectoryShard,
     with_feature_level,
-    with_node,
     with_setting,
     without_node,
 )
 from raftcache.node.host import Host
 from raftcache.node.identified import Identified
+from raftcache.node.joining import describe_join, with_joined
 from raftcache.node.kinds import (
     KIND_JOIN,
     KIND_REQUIRE_LEVEL,
@@ -110,23 +110,20 @@ class Administrator:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    async def node_join(self, peer_address: str) -> NodeId:
+    async def node_join(self, peer_address: str) -> Joined:
         """Takes the node at `peer_address` into the cluster, so far without replicas; refreshes its addresses if it is in.
 
-        A host's address stands for all its nodes. Asked again after an interruption it goes on.
-        Raises: `PreconditionFailed` where it belongs to another cluster.
+        A host's address stands for all its nodes. Asked again after an interruption it goes on. Raises: as `with_joined`.
         """
         self._host.running()
         nodes = await self._identify_host(peer_address)
-
-        def transform(directory: Directory) -> Directory:
-            for node in nodes:
-                node.check_fits(directory)
-                directory = with_node(directory, node.entry)
-            return directory
-
-        await self._invite(nodes, await self._update(transform))
-        return nodes[0].entry.node
+        before = await self._update(lambda directory: directory)
+        realm, now_ms = self._host.surroundings.realm, self._host.clock.wall_ms()
+        after = await self._update(partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms))
+        await self._invite(nodes, after)
+        return Joined(
+            nodes[0].entry.node, "\n".join(describe_join(found, before=before, after=after) for found in nodes)
+        )
 
     async def node_replace(
         self,

@@ -242,6 +242,16 @@ class Filed:
 
 
 @dataclass(slots=True)
+class Joined:
+    """The answer to an operator who adds a node or a host."""
+
+    node: NodeId
+    """The node at the given address."""
+    description: str
+    """One line for each node: whether it is new, and whether it gets replicas."""
+
+
+@dataclass(slots=True)
 class ShareInfo:
     """What one shard holds of a namespace, and may hold."""
 
@@ -321,7 +331,7 @@ class Administration(Protocol):
     def backups(self) -> BackupAdministration: ...
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId: ...
     async def cluster(self) -> ClusterInfo: ...
-    async def node_join(self, peer_address: str) -> NodeId: ...
+    async def node_join(self, peer_address: str) -> Joined: ...
     async def node_replace(
         self,
         nodes: list[NodeId],

@@ -7,6 +7,7 @@ from raftcache.ids import NodeId
 
 PROBLEMS: Final = {
     "node_down": "start it, or check the network; if it is gone for good: docs/operating/node-lost.md",
+    "lost_node_leaving": "wait for the op; `raftcache ops show` says what it waits for: docs/operating/stuck-change.md",
     "node_refused": "stop it, and see docs/operating/data-directories.md",
     "quorum_lost": "start the nodes that are down; if their disks are gone: docs/operating/quorum-lost.md",
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",

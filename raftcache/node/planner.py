@@ -64,6 +64,11 @@ def plan(picture: Picture) -> Steps:
         yield from draft.level_leaders()
 
 
+def dead_node_reason(name: str) -> str:
+    """Returns the reason of the moves that heal the dead node `name`. `raftcache status` finds them by it."""
+    return f"node {name} is dead"
+
+
 def _wide_outage(picture: Picture) -> str:
     """Empty unless more than `heal.limit` of the nodes are silent. One host is never too many, and empty nodes are not missed."""
     holders = {node for shard in picture.shards for node in shard.voters}
@@ -153,7 +158,7 @@ class _Draft:
                 )
                 yield None
             elif lost in dead:
-                yield self._move(shard, lost, target, f"node {self._name(lost)} is dead")
+                yield self._move(shard, lost, target, dead_node_reason(self._name(lost)))
             else:
                 yield self._move(shard, lost, target, f"the replica on node {self._name(lost)} has stopped")
         for node, obstacle in sorted(obstacles.items()):

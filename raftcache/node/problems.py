@@ -12,6 +12,8 @@ from raftcache.node.directory import Directory, NodeState
 from raftcache.node.failure_domains import missing_labels, spread_findings
 from raftcache.node.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.log_delay import STUCK_NS, leaves
+from raftcache.node.ops import Decommission, OpState, Replace, Replicas
+from raftcache.node.planner import dead_node_reason
 from raftcache.node.restoration import RESTORING, Restoration
 from raftcache.node.settings import MS
 from raftcache.telemetry.events import without_keys
@@ -57,16 +59,44 @@ def _since(witnesses: list[dict[str, Any]], *keys: str) -> int:
 def _absent_nodes(directory: Directory, answers: Answers) -> Iterator[Finding]:
     everybody = list(answers.values())
     refused = {int(other): why for answer in everybody for other, why in answer.get("refused", {}).items()}
+    displaced = {node for answer in everybody for node in answer.get("displaced", ())}
     for node in directory.nodes:
         if node not in answers:
-            text = f"node {directory.name_of(node)} does not answer"
-            if not directory.shards_on((node,)):
-                name = directory.nodes[node].name
-                text += f"; it holds no replicas: `raftcache node remove {name}` if it is gone for good"
-            yield Finding("node_down", text, node, since_ms=_since(everybody, f"node_down/{node}"))
+            code, text = _silent_node(directory, node, displaced=node in displaced)
+            yield Finding(code, text, node, since_ms=_since(everybody, f"node_down/{node}"))
         if node in refused:
             text = f"node {directory.name_of(node)} is refused by the other nodes: {refused[node]}"
             yield Finding("node_refused", text, node, since_ms=_since(everybody, f"node_refused/{node}"))
+
+
+def _silent_node(directory: Directory, node: NodeId, *, displaced: bool) -> tuple[str, str]:
+    """Returns code and text of the finding for a node that does not answer, with what the cluster does or did about it.
+
+    `displaced`: a node that is not this member answers at its address.
+    """
+    listed, held = directory.nodes[node], len(directory.shards_on((node,)))
+    text = f"node {directory.name_of(node)} does not answer"
+    for op in directory.open_ops():
+        if (
+            isinstance(op.goal, (Decommission, Replace))
+            and node in op.goal.nodes
+            and op.state is not OpState.CANCELLING
+        ):
+            return "lost_node_leaving", f"{text}; op {op.id} ({op.what}) has {held} of its replicas left to rebuild"
+    if displaced:
+        text += f"; a node that is not this member answers at {listed.peer_address}"
+    healing = [
+        op
+        for op in directory.ops.values()
+        if isinstance(op.goal, Replicas) and op.goal.node == node and op.origin.reason == dead_node_reason(listed.name)
+    ]
+    if held:
+        return "node_down", text + (
+            f"; its {held} replicas are being rebuilt on other nodes" if any(op.open for op in healing) else ""
+        )
+    rebuilt = any(op.state is OpState.DONE for op in healing)
+    state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"
+    return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"
 
 
 def _of_node(node: NodeId, name: str, answer: dict[str, Any]) -> Iterator[Finding]:

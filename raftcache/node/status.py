@@ -52,6 +52,9 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
         **({"repairing": engine.log_repair.problem} if engine.log_repair.problem else {}),
         **({"stalled_ops": stalled} if (stalled := engine.op_queue.stalled()) else {}),
         "refused": {str(node): why for node, why in engine.network.refusals().items()},
+        "displaced": [
+            node for node in engine.directory.nodes if node != engine.places.node and engine.network.stranger_at(node)
+        ],
         "log_delay_ms": [engine.log.delay.now_ns() // MS, engine.log.delay.told().now_ns // MS],
         **({"outpaced_ms": engine.log.delay.steady_ns() // MS} if engine.log.delay.outpaced else {}),
         "replicas": replicas,

@@ -107,7 +107,9 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         return self._answer(request, context, lambda: admin_pb2.InitResponse(cluster=CLUSTER), self.error)
 
     def JoinNode(self, request: Any, context: Any) -> Any:
-        return self._answer(request, context, lambda: admin_pb2.JoinNodeResponse(node=C), self.error)
+        return self._answer(
+            request, context, lambda: admin_pb2.JoinNodeResponse(node=C, description="is a member already"), self.error
+        )
 
     def RemoveNode(self, request: Any, context: Any) -> Any:
         return self._answer(

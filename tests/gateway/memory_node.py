@@ -21,6 +21,7 @@ from raftcache.node.api import (
     ClusterInfo,
     Consistency,
     Filed,
+    Joined,
     NodeInfo,
     ReplicaInfo,
     Reply,
@@ -244,9 +245,9 @@ class MemoryAdministration:
         )
         return ClusterInfo(CLUSTER, EPOCH, [node], [shard], 0, False, ["one voter"], feature_level=1)
 
-    async def node_join(self, peer_address: str) -> NodeId:
+    async def node_join(self, peer_address: str) -> Joined:
         self._ask("node_join", peer_address)
-        return OTHER_NODE
+        return Joined(OTHER_NODE, "has joined")
 
     async def node_replace(
         self, nodes: list[NodeId], peer_address: str, origin: Origin, *, dry_run: bool = False, force: bool = False

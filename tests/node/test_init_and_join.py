@@ -356,7 +356,7 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     newcomer.crash()
     newcomer.start()
     for _ in range(2):
-        assert newcomer.node == administer(nodes, member.administration.node_join(newcomer.address))
+        assert newcomer.node == administer(nodes, member.administration.node_join(newcomer.address)).node
     nodes.tick(5)
     assert member.engine.directory == newcomer.engine.directory
 

@@ -1,0 +1,86 @@
+"""`raftcache node join`: what it changes in the directory, and what it tells the operator. Both functions are pure."""
+
+from collections import Counter
+
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import CATALOG_SHARD
+from raftcache.node.cluster_settings import SETTINGS
+from raftcache.node.directory import NAME_IT, Directory, DirectoryNode, NodeState, with_node
+from raftcache.node.failure_domains import staying_sites
+from raftcache.node.identified import Identified
+from raftcache.node.ops import OPERATOR, OpState
+from raftcache.node.placement import unlabelled
+from raftcache.node.succession import replacements_by, takes_the_place, with_successor
+
+
+def with_joined(directory: Directory, *, nodes: list[Identified], realm: str, now_ms: int) -> Directory:
+    """Adds the nodes, or brings their entries up to date. One with a member's name and address becomes that member's successor,
+    as it would a moment later without the command.
+
+    Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another address.
+    """
+    for found in nodes:
+        found.check_fits(directory)
+        entry = found.entry
+        namesake = next((listed for listed in directory.nodes.values() if listed.name == entry.name), None)
+        if namesake is None or entry.node in directory.nodes:
+            directory = with_node(directory, entry)
+        elif takes_the_place(directory, namesake, found, realm):
+            directory = with_successor(directory, old=namesake.node, new=found, origin=OPERATOR, now_ms=now_ms)
+        else:
+            raise PreconditionFailed(
+                f"the cluster has a node named {entry.name} already, at {namesake.peer_address}. If that one is lost, run "
+                f"`raftcache node replace {entry.name} {found.address}`; else {NAME_IT}"
+            )
+    return directory
+
+
+def describe_join(found: Identified, *, before: Directory, after: Directory) -> str:
+    """Returns one line on what the join did with the node, and on whether it will get replicas."""
+    listed, old = after.nodes[found.entry.node], before.nodes.get(found.entry.node)
+    # A node that is listed and has no cluster was not reached by an earlier join.
+    if old is None or found.cluster is None:
+        outcome = "has joined" if found.cluster is None else "has joined again"
+    else:
+        outcome = "is a member already" + ("" if old == listed else ", and its addresses and labels are up to date now")
+    return f"node {after.name_of(listed.node)} at {listed.peer_address} {outcome}; {_prospects(found, listed, after)}"
+
+
+def _prospects(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
+    """Returns what the node holds, or when it gets replicas, or why it gets none."""
+    if listed.state is not NodeState.ACTIVE:
+        return f"it is still {listed.state.value} and gets no replicas"
+    for op, _ in replacements_by(directory, [found]):
+        if op.state in (OpState.QUEUED, OpState.RUNNING):
+            return f"it is being filled by op {op.id} ({op.what})"
+    if held := directory.shards_on((listed.node,)):
+        return f"it holds {len(held)} replicas"
+    for other in directory.nodes.values():
+        if other.node != listed.node and other.peer_address == listed.peer_address:
+            return f"member {other.name} had this address: `raftcache node replace {other.name} {found.address}` moves its replicas here"
+    if obstacle := _obstacle(found, listed, directory):
+        return f"balance gives it no replicas, because {obstacle}"
+    wait = SETTINGS["balance.after"].text(directory.settings.balance_after_ms)
+    return f"it holds no replicas yet, and balance begins to move its share to it after {wait} (balance.after)"
+
+
+def _obstacle(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
+    """Returns why balance will leave the empty node empty; an empty string if nothing is known to prevent it."""
+    if not directory.settings.balance:
+        return "it is off: `raftcache cluster set balance on`"
+    if not directory.settings.ops_moves_max:
+        return "ops.moves-max is 0"
+    if not found.free_bytes:
+        return "its disk is full (storage.disk_free_bytes_min)"
+    sites = staying_sites(directory)
+    label, lacking = unlabelled(sites)
+    if (
+        listed.node in lacking
+        and len({(sites[node].zone, sites[node].rack) for node in sites if node not in lacking}) > 1
+    ):
+        return f"other nodes have a {label} and it has none: `raftcache node label {listed.name} --{label} {label.upper()}`"
+    held = Counter([placed.node for shard in directory.shards.values() for placed in shard.replicas])
+    data = [shard for shard in directory.shards.values() if shard.shard != CATALOG_SHARD]
+    if not any(held[placed.node] > 1 for shard in data for placed in shard.replicas):
+        return "no node has more than one; it is a spare for healing"
+    return ""
