@@ -362,7 +362,7 @@ def test_large_replies_are_made_a_few_in_a_turn() -> None:
     ("data", "said"),
     [
         (b"*1000000\r\n", b"invalid multibulk length (at most 200001)"),
-        (b"*1\r\n$8000000000\r\n", b"invalid bulk length (at most 67108864)"),
+        (b"*1\r\n$8000000000\r\n", b"invalid bulk length (at most 20971520)"),
         (b"*1\r\n$-1\r\n", b"invalid bulk length"),
         (b"*1\r\n$1\r\nab\r\n", b"does not end where"),
         (b"*1\r\n" * 2000, b"expected '$', got '*'"),

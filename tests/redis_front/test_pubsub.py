@@ -1,10 +1,12 @@
 """Messages and keyspace events between the clients of different nodes."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftcache.errors import Compacted
 from raftcache.gateway.redis.channels import BACKLOG_BYTES_MAX
-from tests.redis_front.fronts import Fronts, Wire
+from tests.redis_front.fronts import PATIENT, Fronts, Wire
 
 
 def rest(subscriber: Wire) -> list[object]:
@@ -109,12 +111,14 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
 
 @pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
 def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
-    """A long one takes 10 ms."""
-    fronts = Fronts()
-    wire = fronts.connect()
-    fronts.connect().call("PSUBSCRIBE __key*")
+    """A long one uses up the time budget."""
+    fronts = Fronts(settings=replace(PATIENT, turn_ns=0))
+    node = fronts.nodes[1]
+    wire = fronts.connect(node)
+    fronts.connect(node).call("PSUBSCRIBE __key*")
     wire.send(*commands)
-    wire.connection.turn(0)
+    while not wire.connection.client.subscriptions:
+        assert node.scheduler.step()
     assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
     assert [1, 2] == [reply[2] for reply in wire.replies(2)]
     assert 2 == wire.connection.client.front.channels.keyspace_subscriptions

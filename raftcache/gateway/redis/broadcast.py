@@ -12,22 +12,30 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NodeId
-from raftcache.node.relay import Relay
+from raftcache.node.relay import Done, Relay
+
+Handler = Callable[[bytes, Done], None]
+"""What a node does with a message. It calls `Done` once, now or later."""
+
+
+def at_once(answer: Callable[[bytes], bytes]) -> Handler:
+    """Returns the handler for a message that is answered in one short step."""
+    return lambda message, done: done(answer(message))
 
 
 class Broadcast:
     """See the module. One per node and topic."""
 
     def __init__(
-        self, gateway: Gateway, relay: Relay, topic: bytes, answer: Callable[[bytes], bytes], patience_ms: int = 2_000
+        self, gateway: Gateway, relay: Relay, topic: bytes, handler: Handler, patience_ms: int = 2_000
     ) -> None:
-        """`answer` is what this node does with a message. The default patience is well below clients' timeouts of 5 s."""
+        """The default patience is well below clients' timeouts of 5 s."""
         self._gateway = gateway
         self._relay = relay
         self._topic = topic
         self._patience_ns = patience_ms * NS_PER_MS
         self._silent: set[NodeId] = set()
-        relay.handlers[topic] = lambda message, done: done(answer(message))
+        relay.handlers[topic] = handler
 
     def ask(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
         """`done` gets the answers that came, now or later. Raises: see `Relay.require_cluster`."""

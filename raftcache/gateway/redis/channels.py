@@ -3,20 +3,25 @@
 Rules of this file:
 - messages do not pass the log. Each goes to all nodes, at most once, also that of a shard channel: so no subscription has to move
   with a leader;
-- a publisher never waits for a subscriber. One that falls `BACKLOG_BYTES_MAX` behind is disconnected.
+- a publisher never waits for a subscriber. One that falls `BACKLOG_BYTES_MAX` behind is disconnected;
+- messages and keyspace events wait in one queue, and are delivered in steps (`pacing`), one pattern or subscriber at a time.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.redis.broadcast import Broadcast
 from raftcache.gateway.redis.jobs import pack, unpack
-from raftcache.gateway.redis.patterns import Pattern
+from raftcache.gateway.redis.pacing import AT_ONCE_MAX, Steps
+from raftcache.gateway.redis.patterns import Pattern, prefix_of
 from raftcache.gateway.redis.replies import encode
+from raftcache.node.relay import Done
 
 if TYPE_CHECKING:
     from raftcache.gateway.redis.client import Client
@@ -32,6 +37,12 @@ BACKLOG_BYTES_MAX: Final = 32 << 20
 """Redis' default `client-output-buffer-limit` for subscribers."""
 SUBSCRIPTION_BYTES: Final = 400
 """A dictionary, and an entry in two others."""
+COMPILED_BYTES_PER_BYTE: Final = 32
+"""The memory of a compiled pattern, for each byte of its text."""
+DELIVERY_BYTES: Final = 1024
+"""The memory of a place in the queue, without the messages."""
+TOO_MANY: Final = b"too many"
+"""The answer to a survey whose names would not fit into a reply."""
 
 
 def pushed(parts: list[object], protocol: int) -> bytes:
@@ -47,86 +58,188 @@ class Channels:
         self.keyspace_subscriptions = 0
         """Those that begin with `KEYSPACE_PREFIX`."""
         self._audiences: dict[bytes, dict[bytes, dict[Client, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
-        self._patterns: dict[bytes, Pattern] = {}
+        self._front = front
+        self._patterns: dict[int, dict[bytes, dict[bytes, Pattern]]] = {}
+        """By the length of their `prefix`, by that prefix, and by their text. A channel is matched only against its own prefixes."""
+        self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
+        """Deliveries with their bytes and callbacks. The first one is running."""
+        self._queued_bytes = 0
+        self._draining = False
         self._messages = Broadcast(front.gateway, front.relay, b"redis.publish", self._on_messages)
         self.surveys = Broadcast(front.gateway, front.relay, b"redis.channels", self.survey)
 
     def subscribe(self, client: Client, kind: bytes, name: bytes) -> None:
         """May be called again."""
-        names = client.subscriptions.setdefault(kind, {})
-        if name not in names:
-            if kind == PATTERN and name not in self._patterns:
-                self._patterns[name] = Pattern(name)
-            names[name] = None
-            self._audiences[kind].setdefault(name, {})[client] = None
-            self._count(client, name, 1)
+        if name in client.subscriptions.get(kind, {}):
+            return
+        if kind == PATTERN and name not in self._audiences[PATTERN]:
+            pattern = Pattern(name)
+            self._patterns.setdefault(len(pattern.prefix), {}).setdefault(pattern.prefix, {})[name] = pattern
+        client.subscriptions.setdefault(kind, {})[name] = None
+        self._audiences[kind].setdefault(name, {})[client] = None
+        self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
+        _hold(client, _bytes_of(kind, name))
 
     def unsubscribe(self, client: Client, kind: bytes, name: bytes) -> None:
         """Also from what it has not subscribed to."""
-        names, audiences = client.subscriptions.get(kind, {}), self._audiences[kind]
-        if name not in names:
-            return
-        del names[name], audiences[name][client]
-        self._count(client, name, -1)
-        if not names:
-            del client.subscriptions[kind]
-        if not audiences[name]:
-            del audiences[name]
-            if kind == PATTERN:
-                del self._patterns[name]
+        names = client.subscriptions.get(kind, {})
+        if name in names:
+            del names[name]
+            if not names:
+                del client.subscriptions[kind]
+            _hold(client, -_bytes_of(kind, name))
+            self._remove(client, kind, name)
 
     def forget(self, client: Client) -> None:
-        """Ends all its subscriptions."""
-        for kind, names in list(client.subscriptions.items()):
-            for name in list(names):
-                self.unsubscribe(client, kind, name)
+        """Ends all its subscriptions. It gets no further message; the tables are cleaned in steps."""
+        if client.subscriptions:
+            subscriptions, client.subscriptions = client.subscriptions, {}
+            _hold(client, -client.subscriptions_bytes)
+            self._front.pacer.start(self._remove_all(client, subscriptions))
 
-    def _count(self, client: Client, name: bytes, change: int) -> None:
-        size = change * (SUBSCRIPTION_BYTES + len(name))
-        client.subscriptions_bytes += size
-        client.hold(size)
-        if name.startswith(KEYSPACE_PREFIX):
-            self.keyspace_subscriptions += change
+    def _remove_all(self, client: Client, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
+        for kind, names in subscriptions.items():
+            for name in names:
+                self._remove(client, kind, name)
+                yield
+        return None
+
+    def _remove(self, client: Client, kind: bytes, name: bytes) -> None:
+        """Takes a subscription that has ended out of the tables, unless the client has subscribed again since."""
+        self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
+        audience = self._audiences[kind].get(name, {})
+        if client not in audience or name in client.subscriptions.get(kind, {}):
+            return
+        del audience[client]
+        if audience:
+            return
+        del self._audiences[kind][name]
+        if kind == PATTERN:
+            prefix = prefix_of(name)
+            by_prefix = self._patterns[len(prefix)]
+            del by_prefix[prefix][name]
+            if not by_prefix[prefix]:
+                del by_prefix[prefix]
+            if not by_prefix:
+                del self._patterns[len(prefix)]
 
     def subscribed_count(self, kind: bytes) -> int:
         """Returns how many channels or patterns of this kind have a subscriber on this node."""
         return len(self._audiences[kind])
 
-    def survey(self, question: bytes) -> bytes:
-        """Takes a kind, a pattern and, instead of it, names; gives pairs of name and number of subscribers. All are packed."""
+    def survey(self, question: bytes, done: Done) -> None:
+        """Counts the subscribers of channels or patterns on this node.
+
+        The question is a packed list of a kind, a pattern and, instead of it, names. The answer is `TOO_MANY`, or a packed list of
+        pages. Each page is a packed list in which names and their numbers of subscribers alternate.
+        """
+        self._front.pacer.run(self._survey(question), partial(_pass_on, done))
+
+    def _survey(self, question: bytes) -> Steps:
         kind, glob, *names = unpack(question)
         audiences, pattern = self._audiences[kind], Pattern(glob)
-        found = set(names) or {name for name in audiences if pattern.matches(name)}
-        return pack([pack([name, b"%d" % len(audiences.get(name, {}))]) for name in found])
+        pages: list[bytes] = []
+        page: list[bytes] = []
+        size = 0
+        for name in list(dict.fromkeys(names) or audiences):
+            if names or pattern.matches(name):
+                page += [name, b"%d" % len(audiences.get(name, {}))]
+                size += len(name)
+            if size > self._front.gateway.settings.batch_reply_bytes_max:
+                return TOO_MANY
+            if len(page) >= AT_ONCE_MAX:
+                pages.append(pack(page))
+                page = []
+            yield
+        return pack([*pages, pack(page)])
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def publish(self, messages: list[bytes], done: Callable[[int], None]) -> None:
-        """Each is kind, channel and text, packed. `done` gets the number of receivers. Raises: see `Broadcast.ask`."""
-        self._messages.ask(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
+        """Sends messages to all nodes. Each is kind, channel and text, packed. `done` gets the number of receivers.
+
+        Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.ask`.
+        """
+        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 4:
+            raise Overloaded(
+                "published messages wait for their delivery, and hold a quarter of limits.in_flight_bytes_max"
+            )
+        self._broadcast(messages, done)
 
     def publish_unawaited(self, messages: list[bytes]) -> None:
         """For a script, whose reply stands whatever becomes of them."""
         with suppress(RaftCacheError):
-            self.publish(messages, lambda _: None)
+            self._broadcast(messages, lambda _: None)
 
-    def _on_messages(self, messages: bytes) -> bytes:
-        return b"%d" % sum([self.deliver(*unpack(message)) for message in unpack(messages)])
+    def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
+        self._messages.ask(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
 
-    def deliver(self, kind: bytes, channel: bytes, text: bytes, stem: bytes = b"") -> int:
-        """To the subscribers here; returns their number. Only patterns that begin with `stem` count."""
-        count = self._tell(kind, channel, [kind + b"message", channel, text])
-        if kind == PLAIN:
-            for name, pattern in list(self._patterns.items()):
-                if name.startswith(stem) and pattern.matches(channel):
-                    count += self._tell(PATTERN, name, [b"pmessage", name, channel, text])
-        return count
+    def _on_messages(self, messages: bytes, done: Done) -> None:
+        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 2:
+            reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
+            self._front.clients.on_refused("", "", reason)
+            done(Overloaded(reason))
+        else:
+            self.enqueue(self._deliver_all(messages), len(messages), partial(_pass_on, done))
 
-    def _tell(self, kind: bytes, name: bytes, parts: list[object]) -> int:
+    def _deliver_all(self, messages: bytes) -> Steps:
+        receivers = [0]
+        for message in unpack(messages):
+            kind, channel, text = unpack(message)
+            yield from self.deliver(kind, channel, text, b"", receivers)
+        return b"%d" % receivers[0]
+
+    def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
+        """Runs a delivery that holds `size` bytes, after all earlier ones. `done` is called as by `Pacer.run`."""
+        self._queue.append((delivery, size + DELIVERY_BYTES, done))
+        self._count_queued(size + DELIVERY_BYTES)
+        self._maybe_drain()
+
+    def _maybe_drain(self) -> None:
+        if self._queue and not self._draining:
+            self._draining = True
+            self._front.pacer.run(self._drain(), self._on_drained)
+
+    def _drain(self) -> Steps:
+        while self._queue:
+            result = yield from self._queue[0][0]
+            self._end_delivery(result)
+        return None
+
+    def _on_drained(self, error: object) -> None:
+        if error is not None and self._queue:
+            self._end_delivery(error)
+        self._draining = False
+        self._maybe_drain()
+
+    def _end_delivery(self, result: object) -> None:
+        _, size, done = self._queue.popleft()
+        self._count_queued(-size)
+        done(result)
+
+    def _count_queued(self, size: int) -> None:
+        self._queued_bytes += size
+        self._front.gateway.unfinished.bytes += size
+
+    def deliver(self, kind: bytes, channel: bytes, text: bytes, stem: bytes, receivers: list[int]) -> Steps:
+        """Sends a message to the subscribers here, and adds their number to `receivers[0]`. Only patterns that begin with `stem` count."""
+        yield from self._tell(kind, channel, [kind + b"message", channel, text], receivers)
+        for length in list(self._patterns) if kind == PLAIN else []:
+            if length > len(channel):
+                continue
+            for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
+                if pattern.glob.startswith(stem) and pattern.matches(channel):
+                    yield from self._tell(PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], receivers)
+                yield
+        yield
+        return None
+
+    def _tell(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
         encoded: dict[int, bytes] = {}
-        count = 0
         for client in list(self._audiences[kind].get(name, {})):
             connection = client.connection
+            if name not in client.subscriptions.get(kind, {}):
+                continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
                 reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
                 client.front.clients.on_refused(connection.address, "", reason)
@@ -136,5 +249,22 @@ class Channels:
             if client.protocol not in encoded:
                 encoded[client.protocol] = pushed(parts, client.protocol)
             client.push(encoded[client.protocol])
-            count += 1
-        return count
+            receivers[0] += 1
+            yield
+        return None
+
+
+def _bytes_of(kind: bytes, name: bytes) -> int:
+    if kind == PATTERN:
+        return 3 * SUBSCRIPTION_BYTES + COMPILED_BYTES_PER_BYTE * len(name)
+    return SUBSCRIPTION_BYTES + len(name)
+
+
+def _hold(client: Client, size: int) -> None:
+    client.subscriptions_bytes += size
+    client.hold(size)
+
+
+def _pass_on(done: Done, result: object) -> None:
+    assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is no answer to another node"
+    done(result)

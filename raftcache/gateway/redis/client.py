@@ -2,6 +2,8 @@
 
 Commands on keys run side by side, as far as `lanes` allows. Every other command runs alone: it waits for the replies before it, and
 the commands behind it wait for its reply. So it may change the client's state, and it sees the effect of all that came before.
+
+A command with many arguments is begun in steps, and the commands behind it wait for its reply too.
 """
 
 from __future__ import annotations
@@ -13,9 +15,11 @@ from typing import TYPE_CHECKING, Final
 from raftcache.edge.handlers import BUG
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
+from raftcache.gateway.redis.costs import check_reply_bytes
 from raftcache.gateway.redis.databases import name_of
 from raftcache.gateway.redis.lanes import IN_FLIGHT_MAX, Lanes
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, encode, is_error, refusal
+from raftcache.gateway.redis.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode, is_error, refusal
 from raftcache.gateway.redis.spread import Call, Spread, check_split, slots_of
 from raftcache.gateway.redis.table import Later, Table
 from raftcache.gateway.redis.transactions import Transaction, on_rejected
@@ -30,6 +34,8 @@ if TYPE_CHECKING:
 
 AHEAD_BYTES_MAX: Final = 4 << 20
 """A client that holds more begins no command beside those in flight. A full batch of the gRPC front."""
+WRITE_BYTES_MAX: Final = 1 << 20
+"""No further reply joins a write to the socket that has so many bytes: joining copies them."""
 
 
 class Answer:
@@ -95,6 +101,8 @@ class Client:
         self._unsettled = 0
         self._crowd: int = 0 if front.settings.strict_order else front.clients.limits.in_flight_max // 2
         """With so many calls in flight at the node it runs one command at a time: pipelines slow down, and are not refused."""
+        self._crowd_bytes: int = front.clients.limits.held_bytes_max // 4
+        """It does the same while all connections together hold so many bytes: pipelines slow down, and are not disconnected."""
         self._alone: Answer | None = None
         """Of the command that runs alone, or is `_parked` until it can."""
         self._parked: Call | None = None
@@ -117,7 +125,10 @@ class Client:
 
     def is_ready(self) -> bool:
         """Whether it takes another command now."""
-        if self._unsettled and (self.front.clients.in_flight >= self._crowd or self.held_bytes > AHEAD_BYTES_MAX):
+        clients = self.front.clients
+        if self._unsettled and (
+            clients.in_flight >= self._crowd or clients.held >= self._crowd_bytes or self.held_bytes > AHEAD_BYTES_MAX
+        ):
             return False
         return self._alone is None and len(self._answers) < IN_FLIGHT_MAX
 
@@ -125,26 +136,71 @@ class Client:
         """Whether all replies have been taken."""
         return not self._answers
 
+    def has_reply(self) -> bool:
+        """Returns whether `take_replies` has something to return."""
+        return bool(self._answers) and self._answers[0].reply is not None
+
     def take(self, arguments: list[bytes], now_ns: int) -> None:
         """Begins the next command."""
-        answer, transaction = self._expect(now_ns, bytes_of(arguments)), self.transaction
+        answer = self._expect(now_ns, bytes_of(arguments))
+        if len(arguments) > AT_ONCE_MAX:
+            self._alone = answer
+            self.front.pacer.run(self._begin_in_steps(arguments, answer), partial(self._on_begun, arguments[0], answer))
+            return
         try:
-            call = self._checked(arguments, answer)
-            command = call.command
-            if transaction.open and command.in_multi != "now":
-                transaction.queue(call)
-                self.settle(answer, b"+QUEUED\r\n")
-            elif command.serve is not None:
-                self._alone, self._parked = answer, call
-                self._maybe_unpark()
-            elif len(call.keys) == 1 and (command.shortcut is not None or command.split is None):
-                self.lanes.admit(_Single(self, call, answer))
-            else:
-                if command.writes:
-                    check_split(call, self.front.gateway.kv_limits)
-                Spread(self, [call], partial(self._on_spread, answer)).start()
+            steps = self._begin(self._checked(arguments, answer), answer)
+            if steps is not None:
+                run_at_once(steps)
         except (CommandError, RaftCacheError) as error:
-            self.settle(answer, encode(on_rejected(self, arguments[0], error), self.protocol))
+            self._on_begun(arguments[0], answer, error)
+
+    def _begin_in_steps(self, arguments: list[bytes], answer: Answer) -> Steps:
+        command = self.table.find(arguments)
+        if command.paced:
+            call = Call(command, arguments, [])
+            for at in range(1, len(arguments), AT_ONCE_MAX):
+                part = self._checked([arguments[0], *arguments[at : at + AT_ONCE_MAX]], answer)
+                call.keys += part.keys
+                for gate in self.gates:
+                    # The gate has seen the part alone. It must also see it together with the first part.
+                    gate(self, Call(command, arguments, call.keys[:1] + part.keys[:1]))
+                yield
+        else:
+            call = self._checked(arguments, answer)
+            yield
+        steps = self._begin(call, answer)
+        if steps is not None:
+            yield from steps
+        return None
+
+    def _on_begun(self, name: bytes, answer: Answer, error: object) -> None:
+        if isinstance(error, (CommandError, RaftCacheError)):
+            self.settle(answer, encode(on_rejected(self, name, error), self.protocol))
+
+    def _begin(self, call: Call, answer: Answer) -> Steps | None:
+        """Begins a checked command. Returns the steps that are left to do for that, if there are any."""
+        command = call.command
+        if self.transaction.open and command.in_multi != "now":
+            return self._queue(call, answer)
+        if command.serve is not None:
+            self._alone, self._parked = answer, call
+            self._maybe_unpark()
+        elif len(call.keys) == 1 and (command.shortcut is not None or command.split is None):
+            self.lanes.admit(_Single(self, call, answer))
+        else:
+            return self._spread(call, answer)
+        return None
+
+    def _queue(self, call: Call, answer: Answer) -> Steps:
+        yield from self.transaction.queue(call)
+        self.settle(answer, b"+QUEUED\r\n")
+        return None
+
+    def _spread(self, call: Call, answer: Answer) -> Steps:
+        if call.command.writes:
+            yield from check_split(call, self.front.gateway.kv_limits)
+        yield from Spread(self, [call], partial(self._on_spread, answer)).start()
+        return None
 
     def _checked(self, arguments: list[bytes], answer: Answer) -> Call:
         gateway, clients = self.front.gateway, self.front.clients
@@ -169,7 +225,7 @@ class Client:
         return call
 
     def _on_spread(self, answer: Answer, spread: Spread) -> None:
-        self.settle(answer, spread.replies()[0])
+        self.settle(answer, spread.replies[0])
 
     def _maybe_unpark(self) -> None:
         call, answer = self._parked, self._alone
@@ -191,10 +247,25 @@ class Client:
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug leaves no client waiting
             self.front.clients.on_bug(error)
             reply = RaftCacheError(BUG)
-        done(reply)
+        self._answer(done, reply)
 
     def _answer_soon(self, done: Callable[[object], None], reply: object) -> None:
-        self.front.loop.call_soon(partial(done, reply))
+        self.front.loop.call_soon(partial(self._answer, done, reply))
+
+    def _answer(self, done: Callable[[object], None], reply: object) -> None:
+        if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
+            self.front.pacer.run(self._encode_in_steps(reply), done)
+        else:
+            done(reply)
+
+    def _encode_in_steps(self, reply: list[object]) -> Steps:
+        parts, size = [], 0
+        for each in reply:
+            parts.append(encode(each, self.protocol))
+            size += len(parts[-1])
+            check_reply_bytes(size, self.front.gateway.settings.batch_reply_bytes_max)
+            yield
+        return Encoded(array(parts))
 
     # --- Replies ------------------------------------------------------------------------------------------------------
 
@@ -235,13 +306,15 @@ class Client:
         self.connection.touch()
 
     def take_replies(self, now_ns: int) -> bytes:
-        """The replies whose turn has come."""
+        """Returns the next replies that are ready, in order. `has_reply` says whether more are left."""
         answers = self._answers
         replies: list[bytes] = []
+        size = 0
         for answer in answers:
-            if answer.reply is None:
+            if answer.reply is None or (replies and size + len(answer.reply) > WRITE_BYTES_MAX):
                 break
             replies.append(answer.reply)
+            size += len(answer.reply)
         if not replies:
             return b""
         self._answers = answers[len(replies) :]

@@ -33,7 +33,7 @@ READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """Received while earlier commands run; the rest waits in the socket."""
 TURN_BYTES_MAX: Final = 256 << 10
 TURN_COMMANDS_MAX: Final = 256
-"""Parsed for one connection in a turn, empty ones included. A larger command is still parsed at once."""
+"""Parsed for one connection in a turn, empty ones included."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
 """Reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed: 32 MiB, the largest receive buffer that Linux has by default."""
@@ -177,6 +177,8 @@ class RedisConnection(asyncio.Protocol):
         starved = self._take_commands(now_ns)
         replies = client.take_replies(now_ns)
         self._touched = False
+        if client.has_reply():
+            self.touch()
         if gone and starved:
             if transport is None:
                 self._leave_port()
@@ -220,6 +222,8 @@ class RedisConnection(asyncio.Protocol):
             if arguments:
                 self.active_ns = now_ns
                 client.take(arguments, now_ns)
+            if self._front.budget.spent():
+                break
         return False
 
     def _charge(self) -> None:

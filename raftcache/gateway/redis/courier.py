@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
-    BatchTooLarge,
     DeadlineExpired,
     InvalidRequest,
     NamespaceNotFound,
@@ -34,7 +33,7 @@ from raftcache.gateway.redis.attempts import Attempt, Attempts
 from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, decode_outcome, encode_job
 from raftcache.gateway.redis.outlets import SMALL_REPLY_BYTES_MAX, Outlet
 from raftcache.gateway.redis.replies import OK, CommandError, encode, refusal
-from raftcache.gateway.redis.work import Session, Work, bytes_of
+from raftcache.gateway.redis.work import Session, Work, bytes_of_all
 from raftcache.gateway.translation import failure_of
 from raftcache.ids import ShardId
 from raftcache.kv.operations import (
@@ -50,6 +49,7 @@ from raftcache.kv.operations import (
 from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import Consistency, Reply, Request
 from raftcache.node.results import ONE_BY_ONE
+from raftcache.time_budget import TimeBudget
 
 if TYPE_CHECKING:
     from raftcache.gateway.redis.front import RedisFront
@@ -74,6 +74,7 @@ class Courier:
         self._front = front
         self._gateway = gateway
         self._patience_ns = deadline_ms * NS_PER_MS
+        self._budget = TimeBudget(gateway.clock, front.settings.turn_ns)
         self._now_ns = 0
         """Of this turn."""
         self._due: list[Work] = []
@@ -93,13 +94,15 @@ class Courier:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Sends all that can be sent."""
+        """Sends what can be sent, as far as the time budget allows."""
+        self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
         self._attempts.begin_turn()
         if self._due:
             due, self._due = self._due, []
             self._route(due)
         for outlet in list(self._backed_up):
+            waiting = len(outlet.waiting)
             if outlet.session is not None:
                 self._number(outlet, outlet.session)
                 self._refuse_overdue(outlet)
@@ -107,8 +110,12 @@ class Courier:
                 outlet.opening = True
                 deadline_ns = outlet.waiting[0].begun_ns + self._patience_ns
                 self._submit(Request(outlet, OpenSession(), SHARD_WIDE, deadline_ns, outlet.shard), outlet.shard)
-            if not outlet.waiting:
-                del self._backed_up[outlet]
+            del self._backed_up[outlet]
+            if outlet.waiting:
+                self._backed_up[outlet] = None
+            if len(outlet.waiting) < waiting and self._backed_up and self._budget.spent():
+                self._front.schedule()
+                break
         if self._requests:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
@@ -116,7 +123,12 @@ class Courier:
     def _route(self, works: list[Work]) -> None:
         owners = self._gateway.routes.slot_owners()
         name, namespace = "", 0
-        for work in works:
+        for place, work in enumerate(works):
+            if place and work.shortcut is None and self._budget.spent():
+                # Only jobs take long here.
+                self._due = works[place:] + self._due
+                self._front.schedule()
+                return
             work.begun_ns = work.begun_ns or self._now_ns
             if work.session is not None:
                 self._attempt(work, work.session.shard)
@@ -157,7 +169,7 @@ class Courier:
     def _line_up(self, work: Work, shard: ShardId) -> None:
         operation, limits = work.operation, self._gateway.kv_limits
         if operation is None:
-            work.size, work.small_reply = sum(map(bytes_of, work.commands)), False
+            work.size, work.small_reply = bytes_of_all(work.commands), False
         else:
             work.size = operation.request_bytes()
             work.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
@@ -237,14 +249,11 @@ class Courier:
             stamp,
             expected,
             work.commands,
+            hash((self._front.relay.node, client.id)) & 0xFFFF_FFFF,
         )
-        message, bytes_max = encode_job(job, self._now_ns), self._gateway.kv_limits.transaction_bytes_max
         attempt = self._attempts.begin(work, shard, self._waited_ns(deadline_ns))
         try:
-            if len(message) > bytes_max:
-                raise BatchTooLarge(
-                    f"the commands on one slot have {len(message)} bytes; limits.transaction_bytes_max allows {bytes_max}"
-                )
+            message = encode_job(job, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
             self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, attempt), deadline_ns)
         except RaftCacheError as failure:
             self._on_job(attempt, failure)

@@ -11,22 +11,26 @@ Rules of this file:
 - native writes cause conflicts. After one, the job makes them wait while it tries again (`node.holds`);
 - a command may answer `Later`, as a script does;
 - a command that raises a `RaftCacheError`, or answers one later, fails the whole job. Only Redis' own errors are replies;
+- a job pauses between two commands when the turn's time budget is spent. Its `Meter` limits its memory and its total work;
 - errors go back to the job's sender, who decides about another attempt.
 """
 
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.edge.handlers import BUG
-from raftcache.errors import BatchTooLarge, DeadlineExpired, InvalidRequest, Overloaded, RaftCacheError
+from raftcache.errors import DeadlineExpired, InvalidRequest, Overloaded, RaftCacheError
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.costs import Meter, check_job
 from raftcache.gateway.redis.jobs import CONTENDED, Job, Outcome, decode_job, encode_outcome
-from raftcache.gateway.redis.replies import encode, error_text
+from raftcache.gateway.redis.replies import error_text
 from raftcache.gateway.redis.table import Later, Table
 from raftcache.gateway.redis.view import Unread, View
+from raftcache.gateway.redis.work import bytes_of_all
 from raftcache.gateway.translation import failure_of
 from raftcache.ids import Slot
 from raftcache.kv.operations import (
@@ -41,13 +45,14 @@ from raftcache.kv.operations import (
 )
 from raftcache.node.api import Hold, Reply, Request
 from raftcache.node.relay import Done, Relay
+from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
 """Then the job goes back to its sender, and the next one has its turn."""
 READS_AT_ONCE_MAX: Final = 128
-"""Their size is known only afterwards: with values of 1 MiB, half of the default `limits.in_flight_bytes_max`."""
+"""The keys that a job reads in one round. Values that arrive after the job has met a limit are dropped."""
 TURN_BYTES_MAX: Final = 4 << 20
-"""Of replies. A job may repeat one value a thousand times, and the limits on memory see that only between turns."""
+"""The answers that one turn makes. The limits on the memory of connections see them only between turns."""
 JOB_OVERHEAD_BYTES: Final = 2048
 HOLD_NS: Final[int] = 500 * NS_PER_MS
 """The longest that other writes wait for a job: enough for a log entry, a read and the default `redis.script_cpu_ms`."""
@@ -59,17 +64,19 @@ _HOLDING: Final = b"holding"
 class _Run:
     """A job in progress."""
 
-    def __init__(self, job: Job, done: Done, size: int) -> None:
+    def __init__(self, job: Job, done: Done, meter: Meter) -> None:
         self.job = job
         self.done = done
-        self.size = size
+        self.meter = meter
         self.read: dict[bytes, KeyEntry | None] = {}
-        self.read_bytes = 0
         self.moments: set[tuple[int, int]] = set()
         """Round and log index of the reads."""
         self.round = 0
         self.revision = 0
-        self.unread: list[bytes] = []
+        self.unread: dict[bytes, None] = {}
+        """The keys to read before the commands run again."""
+        self.named = 0
+        """The number of commands whose keys have been added to `unread`."""
         self.awaited = 0
         """Requests at the node."""
         self.failure: RaftCacheError | None = None
@@ -79,7 +86,6 @@ class _Run:
         """While its commands run."""
         self.replies: list[bytes] = []
         """Of those that have run on `view`."""
-        self.reply_bytes = 0
         self.computed = b""
         """The answer, if the commit in flight succeeds."""
         self.answer: bytes | None = None
@@ -87,11 +93,12 @@ class _Run:
         """Whether `computed` is a refusal."""
 
     def note(self, reply: object) -> None:
-        data, place, expected = encode(reply, self.job.protocol), len(self.replies), self.job.expected
+        """Adds the reply of the next command. Raises: see `Meter`."""
+        data = self.meter.encode(reply, self.job.protocol, kept=True)
+        place, expected = len(self.replies), self.job.expected
         if place < len(expected) and _is_absence(data) and _is_absence(expected[place]):
             data = expected[place]
         self.replies.append(data)
-        self.reply_bytes += len(data)
 
     def has_next_command(self) -> bool:
         count, expected = len(self.replies), self.job.expected
@@ -110,8 +117,10 @@ class Executor:
         table: Table,
         schedule: Callable[[], None],
         on_bug: Callable[[Exception], None],
+        turn_ns: int,
     ) -> None:
-        """`schedule` asks for a call of `turn`."""
+        """`schedule` asks for a call of `turn`. `turn_ns` is the time budget of each."""
+        self._budget = TimeBudget(gateway.clock, turn_ns)
         self._gateway = gateway
         self._relay = relay
         self._table = table
@@ -125,11 +134,11 @@ class Executor:
     def on_job(self, message: bytes, done: Done) -> None:
         """Takes a job from the relay."""
         gateway = self._gateway
-        run = _Run(decode_job(message, gateway.clock.monotonic_ns()), done, len(message) + JOB_OVERHEAD_BYTES)
         if gateway.unfinished.bytes > gateway.settings.unfinished_bytes_max:
             done(Overloaded("unfinished requests hold limits.in_flight_bytes_max at the leader"))
             return
-        gateway.unfinished.bytes += run.size
+        job = decode_job(message, gateway.clock.monotonic_ns())
+        run = _Run(job, done, Meter(gateway, bytes_of_all(job.commands) + JOB_OVERHEAD_BYTES))
         if run.job.stamp is not None:
             writers = self._writers.setdefault(run.job.slot, deque())
             writers.append(run)
@@ -141,12 +150,14 @@ class Executor:
         """Takes each job that can go on one step further."""
         due, self._due = self._due, []
         size = 0
-        for run in due:
-            if size > TURN_BYTES_MAX:
-                self._wake(run)
-            else:
-                self._attend(run)
-                size += len(run.answer or run.computed) + run.reply_bytes
+        self._budget.restart()
+        for place, run in enumerate(due):
+            if place and (size > TURN_BYTES_MAX or self._budget.spent()):
+                self._due = due[place:] + self._due
+                self._schedule()
+                break
+            self._attend(run)
+            size += len(run.answer or run.computed)
         if self._requests:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
@@ -179,7 +190,6 @@ class Executor:
             raise DeadlineExpired(f"the deadline passed among the transactions of slot {job.slot}")
         if run.conflicts == CONFLICTS_MAX:
             raise Overloaded("other clients keep changing the keys that it reads", metadata=CONTENDED)
-        _check_size(run.read_bytes, gateway.settings.batch_reply_bytes_max)
         if run.conflicts and run.hold is None:
             run.hold = Hold(set(run.unread), gateway.clock.monotonic_ns() + HOLD_NS)
             self._ask(run, _HOLDING, Removal(job.slot, [], [], b"", job.namespace), None)
@@ -189,33 +199,47 @@ class Executor:
             if not self._run_commands(run, view):
                 return
             replies = run.replies
-            run.view, run.replies, run.reply_bytes = None, [], 0
+            run.view, run.replies = None, []
             if not view.unread:
                 if job.expected and not self._stayed_absent(job):
                     # No change, and no mark: EXEC aborts.
                     view, replies = self._new_view(run), []
                 self._commit(run, view, encode_outcome(Outcome(replies, view.messages, "", view.hits, view.misses)))
                 return
-            named = [key for arguments in job.commands for key in self._table.find(arguments).keys(arguments)]
-            run.unread = [key for key in dict.fromkeys(view.unread + named) if key not in run.read]
+            run.meter.restart(keep_reads=True)
+            run.unread = dict.fromkeys(view.unread)
+        if not self._name_keys(run):
+            return
         run.round += 1
-        for key in run.unread[:READS_AT_ONCE_MAX]:
+        for key in list(islice(run.unread, READS_AT_ONCE_MAX)):
+            del run.unread[key]
             self._ask(run, key, Get(key, job.namespace), None)
-        del run.unread[:READS_AT_ONCE_MAX]
+
+    def _name_keys(self, run: _Run) -> bool:
+        """Adds the keys that the commands name to the unread ones. False: it goes on in a later turn."""
+        commands = run.job.commands
+        while run.named < len(commands):
+            arguments = commands[run.named]
+            for key in self._table.find(arguments).keys(arguments):
+                if key not in run.read:
+                    run.unread[key] = None
+            run.named += 1
+            if run.named < len(commands) and self._budget.spent():
+                self._wake(run)
+                return False
+        check_job(keys=len(run.read) + len(run.unread))
+        return True
 
     def _new_view(self, run: _Run) -> View:
         job, gateway = run.job, self._gateway
         now_ms = self._relay.time_of_day_ms(job.shard)
-        view = View(self._table, gateway.kv_limits, job.slot, run.read, now_ms=now_ms, protocol=job.protocol)
-        view.deadline_ns, view.revision = job.deadline_ns, run.revision
+        view = View(self._table, gateway.kv_limits, run.meter, job.slot, run.read, now_ms=now_ms, protocol=job.protocol)
+        view.deadline_ns, view.revision, view.sender = job.deadline_ns, run.revision, job.sender
         return view
 
     def _run_commands(self, run: _Run, view: View) -> bool:
-        """Goes on with the job's commands. False: one of them answers later."""
-        while True:
-            _check_size(run.reply_bytes, self._gateway.settings.batch_reply_bytes_max)
-            if view.unread or not run.has_next_command():
-                return True
+        """Goes on with the job's commands. False: one of them answers later, or the rest runs in a later turn."""
+        while not view.unread and run.has_next_command():
             try:
                 reply = view.call(run.job.commands[len(run.replies)])
             except Unread:
@@ -224,15 +248,25 @@ class Executor:
                 reply.start(partial(self._on_later, run, view))
                 return False
             run.note(reply)
+            if self._budget.spent():
+                self._wake(run)
+                return False
+        return True
 
     def _on_later(self, run: _Run, view: View, reply: object) -> None:
         if isinstance(reply, RaftCacheError) and not view.unread:
             run.failure = reply
+        elif not view.unread:
+            try:
+                run.note(reply)
+            except RaftCacheError as failure:
+                run.failure = failure
+        if self._budget.spent():
+            self._wake(run)
         else:
-            run.note(reply)
-        # At once: else each script of a pipeline would cost a turn of the event loop.
-        self._attend(run)
-        self._schedule()
+            # At once: else each script of a pipeline would cost a turn of the event loop.
+            self._attend(run)
+            self._schedule()
 
     def _stayed_absent(self, job: Job) -> bool:
         """Whether nobody has created a key since WATCH found it absent."""
@@ -266,13 +300,7 @@ class Executor:
             run: _Run = reply.token[0]
             result = reply.result
             if isinstance(result, GetResult):
-                if not run.read:
-                    run.revision = result.revision
-                run.read[reply.token[1]] = result.entry
-                run.moments.add((run.round, reply.index))
-                size = result_bytes(result)
-                run.read_bytes += size
-                self._gateway.unfinished.bytes += size
+                self._keep(run, reply.token[1], result, reply.index)
             elif not isinstance(result, WriteResult):
                 run.failure = failure_of(reply)
             elif reply.token[1] == _HOLDING:
@@ -282,23 +310,32 @@ class Executor:
             else:
                 run.conflicts += 1
                 run.hold = None
-                run.unread = list(run.read)
-                self._forget_reads(run)
+                run.unread, run.read, run.moments = dict.fromkeys(run.read), {}, set()
+                run.meter.restart(keep_reads=False)
             run.awaited -= 1
             if not run.awaited:
                 self._wake(run)
 
-    def _forget_reads(self, run: _Run) -> None:
-        self._gateway.unfinished.bytes -= run.read_bytes
-        run.read, run.read_bytes, run.moments = {}, 0, set()
+    def _keep(self, run: _Run, key: bytes, result: GetResult, index: int) -> None:
+        if run.failure is not None:
+            return
+        try:
+            run.meter.read(result_bytes(result))
+        except RaftCacheError as failure:
+            run.failure = failure
+            return
+        if not run.read:
+            run.revision = result.revision
+        run.read[key] = result.entry
+        run.moments.add((run.round, index))
 
     def _wake(self, run: _Run) -> None:
         self._due.append(run)
         self._schedule()
 
     def _finish(self, run: _Run, outcome: bytes | RaftCacheError) -> None:
-        self._forget_reads(run)
-        self._gateway.unfinished.bytes -= run.size
+        run.meter.close()
+        run.read, run.view, run.replies = {}, None, []
         if run.hold is not None:
             run.hold.deadline_ns = 0
         if run.job.stamp is not None:
@@ -314,10 +351,3 @@ class Executor:
 def _is_absence(mark: bytes) -> bool:
     """Such a mark is a revision; see `transactions`."""
     return mark.startswith(b":")
-
-
-def _check_size(size: int, bytes_max: int) -> None:
-    if size > bytes_max:
-        raise BatchTooLarge(
-            f"it reads {size} bytes or more in one slot; limits.batch_reply_bytes_max allows {bytes_max}"
-        )

@@ -1,6 +1,7 @@
 """What the connections of a node's Redis ports share: the commands, the courier, the executor, and the turn.
 
 All that happens in one turn of the event loop is done at its end: one list of requests for the node, one write for each connection.
+Connections, courier, executor and `Pacer` each have a time budget in a turn, and leave what does not fit to the next one.
 """
 
 from collections.abc import Callable
@@ -19,12 +20,14 @@ from raftcache.gateway.redis.executor import Executor
 from raftcache.gateway.redis.info import Info
 from raftcache.gateway.redis.interpreter import Interpreter
 from raftcache.gateway.redis.keyspace import Keyspace
+from raftcache.gateway.redis.pacing import Pacer
 from raftcache.gateway.redis.scripts import Scripts
 from raftcache.gateway.redis.stats import Stats
 from raftcache.gateway.redis.table import Command, Table
 from raftcache.gateway.redis.topology import Topology
 from raftcache.node.namespace_catalog import NamespaceCatalog
 from raftcache.node.relay import Relay
+from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 
 class Loop(Protocol):
@@ -45,6 +48,8 @@ class RedisSettings:
     script_memory_bytes: int = 64 << 20
     keyspace_events: str = "AKE"
     strict_order: bool = False
+    turn_ns: int = TURN_BUDGET_NS // 2
+    """The time budget that each part of the front has in a turn of the event loop. It is not in the configuration."""
 
 
 class RedisFront:
@@ -70,6 +75,9 @@ class RedisFront:
         self.stats: Stats = Stats()
         self.arrived = 0
         """Connections since the start."""
+        self.budget: TimeBudget = TimeBudget(gateway.clock, settings.turn_ns)
+        """For the turns of all connections."""
+        self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, clients.on_bug, settings.turn_ns)
         self._scheduled = False
         self._touched: list[RedisConnection] = []
         self._interpreter = Interpreter(
@@ -78,6 +86,7 @@ class RedisFront:
             clients.on_bug,
             cpu_ms=settings.script_cpu_ms,
             memory_bytes=settings.script_memory_bytes,
+            message_bytes_max=gateway.settings.batch_reply_bytes_max,
         )
         self.commands: list[Command] = [
             *strings.COMMANDS,
@@ -97,7 +106,7 @@ class RedisFront:
         self.channels: Channels = Channels(self)
         self.keyspace: Keyspace = Keyspace(self)
         self.courier: Courier = Courier(self, gateway, settings.deadline_ms)
-        self._executor = Executor(gateway, relay, self.table, self.schedule, clients.on_bug)
+        self._executor = Executor(gateway, relay, self.table, self.schedule, clients.on_bug, settings.turn_ns)
         relay.handlers[jobs.TOPIC] = self._executor.on_job
 
     def connect(self, port: ClientPort) -> RedisConnection:
@@ -127,7 +136,11 @@ class RedisFront:
     def _on_turn(self) -> None:
         now_ns = self.gateway.clock.monotonic_ns()
         touched, self._touched = self._touched, []
-        for connection in touched:
+        self.budget.restart()
+        for place, connection in enumerate(touched):
+            if place and self.budget.spent():
+                self._touched = touched[place:] + self._touched
+                break
             try:
                 connection.turn(now_ns)
             except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own

@@ -9,11 +9,12 @@ known crashes, and gets no more fixes. A process can be killed, and its end cost
 
 Each message is a packed list (`jobs.pack`); those of the process have their length in front.
 
-The event loop spends about `SLICE_NS` on scripts, and then does its other work.
+The event loop spends about `SLICE_NS` on scripts, and then does its other work. Connections take turns, one script each, so a
+pipeline of slow scripts does not keep the process from other clients.
 """
 
 import signal
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -36,6 +37,8 @@ class Script:
     """One run of a script."""
 
     request: list[bytes]
+    sender: int
+    """See `Job.sender`."""
     deadline_ns: int
     """After this it does not begin, and is told to give up."""
     answer: Callable[[list[bytes]], list[bytes]]
@@ -54,22 +57,24 @@ class Interpreter:
         *,
         cpu_ms: int,
         memory_bytes: int,
+        message_bytes_max: int,
     ) -> None:
-        """`schedule` asks for a call of `turn`."""
+        """`schedule` asks for a call of `turn`. `message_bytes_max` limits what a script passes to a command or returns."""
         self._clock = clock
         self._schedule = schedule
         self._on_bug = on_bug
         self._cpu_ms = cpu_ms
         self._memory_bytes = memory_bytes
+        self._message_bytes_max = message_bytes_max
         self._child: Child | None = None
-        self._scripts: deque[Script] = deque()
-        """Bounded by the requests that wait for them."""
+        self._scripts: OrderedDict[int, deque[Script]] = OrderedDict()
+        """By sender, in the order of the senders' turns. They are bounded by the requests that wait for them."""
         self._begun = False
         """The process has the first of them."""
 
     def run(self, script: Script) -> None:
         """`script.done` is called once, by `turn`."""
-        self._scripts.append(script)
+        self._scripts.setdefault(script.sender, deque()).append(script)
         self._schedule()
 
     def turn(self) -> None:
@@ -78,14 +83,20 @@ class Interpreter:
             return
         ends_ns = self._clock.monotonic_ns() + SLICE_NS
         while self._scripts and (now_ns := self._clock.monotonic_ns()) < ends_ns:
+            sender, scripts = next(iter(self._scripts.items()))
             try:
-                outcome = self._step(self._scripts[0], now_ns)
+                outcome = self._step(scripts[0], now_ns)
             except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
                 process, self._child = self._child, None
                 outcome = self._explain(error, 0 if process is None else process.end())
             if outcome is not None:
                 self._begun = False
-                self._scripts.popleft().done(outcome)
+                script = scripts.popleft()
+                if scripts:
+                    self._scripts.move_to_end(sender)
+                else:
+                    del self._scripts[sender]
+                script.done(outcome)
         if self._scripts:
             self._schedule()
 
@@ -96,7 +107,9 @@ class Interpreter:
         if now_ns >= script.deadline_ns + STUCK_NS:
             raise DeadlineExpired("the process that runs scripts did not answer")
         if self._child is None:
-            self._child = Child(cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes)
+            self._child = Child(
+                cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
+            )
         if not self._begun:
             self._begun = True
             self._child.send(script.request)

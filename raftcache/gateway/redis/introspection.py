@@ -1,6 +1,5 @@
 """The commands about the connection and the server: what clients send when they connect, and what tools ask. INFO is in `info`."""
 
-from fnmatch import fnmatchcase
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
@@ -8,6 +7,8 @@ from raftcache.gateway.redis.channels import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.databases import DATABASES
 from raftcache.gateway.redis.info import REDIS_VERSION
+from raftcache.gateway.redis.pacing import Steps
+from raftcache.gateway.redis.patterns import PATTERN_BYTES_MAX, Pattern
 from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text, verbatim
 from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
@@ -156,7 +157,15 @@ def _list(client: Client, arguments: list[bytes]) -> object:
         clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
     elif words:
         raise CommandError(SYNTAX)
-    return verbatim("".join([_describe(each) for each in clients]), client.protocol)
+    return client.front.pacer.later(_described(clients, client.protocol))
+
+
+def _described(clients: list[Client], protocol: int) -> Steps:
+    lines = []
+    for each in clients:
+        lines.append(_describe(each))
+        yield
+    return verbatim("".join(lines), protocol)
 
 
 # --- The server -------------------------------------------------------------------------------------------------------
@@ -177,9 +186,16 @@ def _config_get(client: Client, arguments: list[bytes]) -> object:
         "save": "",
         "timeout": "0",
     }
-    patterns = [text(argument).lower() for argument in arguments[2:]]
-    names = [name for name in settings if any(fnmatchcase(name, pattern) for pattern in patterns)]
-    return {name.encode(): settings[name].encode() for name in names}
+    return client.front.pacer.later(_matching(settings, arguments[2:]))
+
+
+def _matching(settings: dict[str, str], globs: list[bytes]) -> Steps:
+    found: set[str] = set()
+    for glob in globs:
+        pattern = Pattern(glob[:PATTERN_BYTES_MAX].lower())
+        found.update([name for name in settings if pattern.matches(name.encode())])
+        yield
+    return {name.encode(): value.encode() for name, value in settings.items() if name in found}
 
 
 def _time(now_ms: int) -> object:
@@ -203,7 +219,8 @@ def _row(command: Command) -> object:
 def _command_info(client: Client, arguments: list[bytes]) -> object:
     commands = client.table.commands
     names = [name.upper() for name in arguments[2:]] or list(commands)
-    return [_row(commands[name]) if name in commands else None for name in names]
+    rows = {name: _row(commands[name]) for name in commands.keys() & names}
+    return [rows.get(name) for name in names]
 
 
 def _command_list(client: Client, arguments: list[bytes]) -> object:

@@ -5,8 +5,11 @@ Nodes of several releases exchange these bytes, and sessions keep answers: anoth
 
 import struct
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
+from raftcache.errors import BatchTooLarge
+from raftcache.gateway.redis.costs import check_job
 from raftcache.ids import ShardId, Slot
 from raftcache.kv.operations import SessionStamp
 
@@ -17,7 +20,7 @@ CONTENDED: Final = {"job": "contended"}
 JOB_HEAD_BYTES: Final = 512
 """At least what a job, or its commit, takes without any command."""
 
-_HEAD: Final = struct.Struct("<IHIBQ?QQQ")
+_HEAD: Final = struct.Struct("<IHIBQ?QQQQ")
 _OUTCOME_HEAD: Final = struct.Struct("<III")
 
 
@@ -37,6 +40,8 @@ class Job:
     expected: list[bytes]
     """The marks that the first commands, WATCH of one key each, must give. The job ends with the first that differs."""
     commands: list[list[bytes]]
+    sender: int
+    """A number that stands for the client's connection. The scripts of different senders take turns."""
 
 
 @dataclass(slots=True)
@@ -69,32 +74,47 @@ def decode_outcome(data: bytes) -> Outcome:
     return Outcome(parts[:count], parts[count:], refusal, hits, misses)
 
 
-def encode_job(job: Job, now_ns: int) -> bytes:
-    """The deadline travels as the time that is left."""
+def encode_job(job: Job, now_ns: int, bytes_max: int) -> bytes:
+    """Returns the job's message, in which the deadline travels as the time that is left.
+
+    Raises: `BatchTooLarge` if the job has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
+    """
+    counts = list(map(len, job.commands))
+    check_job(arguments=sum(counts))
+    arguments = list(chain.from_iterable(job.commands))
+    size = JOB_HEAD_BYTES + sum(map(len, job.expected)) + 4 * (len(counts) + len(arguments)) + sum(map(len, arguments))
+    if size > bytes_max:
+        raise BatchTooLarge(
+            f"the commands on one slot have {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
+        )
     stamp = job.stamp or SessionStamp(0, 0, 0)
-    numbers = (stamp.session, stamp.sequence, stamp.first_unacked)
+    numbers = (stamp.session, stamp.sequence, stamp.first_unacked, job.sender)
     left_ns = max(0, job.deadline_ns - now_ns)
     head = _HEAD.pack(job.shard, job.slot, job.namespace, job.protocol, left_ns, job.repeated, *numbers)
-    return pack([head, pack(job.expected), *[pack(command) for command in job.commands]])
+    return pack([head, pack(job.expected), struct.pack(f"<{len(counts)}I", *counts), *arguments])
 
 
 def command_bytes(arguments: list[bytes]) -> int:
     """Returns the bytes that a command adds to an encoded job."""
-    return 8 + 4 * len(arguments) + sum(map(len, arguments))
+    return 4 + 4 * len(arguments) + sum(map(len, arguments))
 
 
 def decode_job(data: bytes, now_ns: int) -> Job:
     """Raises: `ValueError`, `struct.error`."""
-    head, expected, *packed = unpack(data)
-    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked = _HEAD.unpack(head)
+    parts = unpack(data)
+    head, expected, counts = parts[:3]
+    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender = _HEAD.unpack(head)
     stamp = SessionStamp(session, sequence, first_unacked) if session else None
-    commands = [unpack(command) for command in packed]
-    return Job(shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands)
+    commands, at = [], 3
+    for count in struct.unpack(f"<{len(counts) // 4}I", counts):
+        commands.append(parts[at : at + count])
+        at += count
+    return Job(shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands, sender)
 
 
 def pack(parts: list[bytes]) -> bytes:
     """Their count, their lengths, their bytes."""
-    return struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)) + b"".join(parts)
+    return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
 
 
 def unpack(data: bytes) -> list[bytes]:

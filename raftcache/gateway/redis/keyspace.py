@@ -3,19 +3,22 @@
 Rules of this file:
 - a subscription is confirmed once the watcher stands, so it gets every later change;
 - a watcher that ends is resumed from its position: a change of leaders neither loses nor repeats an event;
-- where it cannot be resumed, the subscribers are disconnected. That is how Redis' clients learn of a gap.
+- where it cannot be resumed, the subscribers are disconnected. That is how Redis' clients learn of a gap;
+- while `QUEUED_BYTES_MAX` of events wait for their delivery, the watcher pauses.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.gateway.redis.broadcast import Broadcast
+from raftcache.gateway.redis.broadcast import Broadcast, at_once
 from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PLAIN
+from raftcache.gateway.redis.pacing import Steps
 from raftcache.gateway.redis.replies import CommandError
 from raftcache.kv.changes import ChangeKind
 from raftcache.node.watcher import Events, Selection, Watcher
@@ -26,6 +29,9 @@ if TYPE_CHECKING:
 
 TEND_SECONDS: Final = 0.1
 """A tick of the node: no sooner is another attempt worth it."""
+QUEUED_BYTES_MAX: Final = 1 << 20
+EVENT_BYTES: Final = 128
+"""The memory of an event that waits, without its key."""
 
 _LETTERS: Final = "Ag$lshzxeKEtmdn"
 _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
@@ -43,7 +49,8 @@ class Keyspace:
         self.letters: str = front.settings.keyspace_events
         """Redis' `notify-keyspace-events`."""
         self._front = front
-        self._choices = Broadcast(front.gateway, front.relay, b"redis.events", self._on_choice)
+        self._choices = Broadcast(front.gateway, front.relay, b"redis.events", at_once(self._on_choice))
+        self._queued_bytes = 0
         self._tending = False
         self._open: tuple[Watches, Watcher] | None = None
         self._position = ""
@@ -103,7 +110,7 @@ class Keyspace:
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
-        return not self._ahead
+        return not self._ahead and self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
         self._position = position
@@ -122,15 +129,31 @@ class Keyspace:
             return
         self._position = position
         databases = {namespace.number: number for number, namespace in front.databases.existing().items()}
+        found: list[tuple[int, bytes, bytes]] = []
+        size = 0
         for change in events.changes:
             database = databases.get(change.namespace)
             letter, event = _EVENTS[change.kind]
-            if database is None or not (letter in letters or "A" in letters):
-                continue
+            if database is not None and (letter in letters or "A" in letters):
+                found.append((database, change.key, event))
+                size += EVENT_BYTES + len(change.key)
+        if found:
+            self._queued_bytes += size
+            front.channels.enqueue(self._deliver(found, letters), size, partial(self._on_delivered, size))
+
+    def _deliver(self, events: list[tuple[int, bytes, bytes]], letters: str) -> Steps:
+        deliver = self._front.channels.deliver
+        for database, key, event in events:
             if "K" in letters:
-                front.channels.deliver(PLAIN, b"__keyspace@%d__:%b" % (database, change.key), event, KEYSPACE_PREFIX)
+                yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, KEYSPACE_PREFIX, [0])
             if "E" in letters:
-                front.channels.deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), change.key, KEYSPACE_PREFIX)
+                yield from deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), key, KEYSPACE_PREFIX, [0])
+        return None
+
+    def _on_delivered(self, size: int, result: object) -> None:
+        self._queued_bytes -= size
+        if self._open is not None and self.has_room():
+            self._open[0].resume(self._open[1])
 
     def progressed(self, position: str) -> None:
         if not self._ahead:

@@ -13,9 +13,14 @@ from raftcache.gateway.redis.replies import CommandError, text
 LINE_BYTES_MAX: Final = 64 << 10
 """Of an inline command; as in Redis."""
 ARGUMENTS_MAX: Final = 200_001
-"""An MSET of 100,000 keys. A command is taken apart in one turn of the event loop."""
+"""An MSET of 100,000 keys."""
 COMMAND_BYTES_MAX: Final = 64 << 20
-"""Well above the largest value: a value that is merely too large gets its error on a connection that stays open."""
+ARGUMENT_BYTES_MAX: Final = 20 << 20
+"""Above the largest value: a value that is merely too large gets its error on a connection that stays open. An argument is copied in
+one step."""
+STEP_ARGUMENTS: Final = 1024
+STEP_BYTES: Final = 1 << 20
+"""After so many arguments or bytes of one command, `Parser.next` returns, so that its caller can look at the time budget."""
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 
 WRONG_PORT: Final = "this is raftcache's Redis port; gRPC is at listen.client, HTTP at listen.admin"
@@ -58,7 +63,11 @@ class Parser:
         return self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer) + self._size
 
     def next(self) -> list[bytes] | None:
-        """The next command, if it is complete; it may be empty. Raises: `CommandError`, after which the connection must end."""
+        """Returns the next command, or None if more bytes must arrive first.
+
+        An empty list stands for an empty command, or for a step within a long one: call again.
+        Raises: `CommandError`, after which the connection must end.
+        """
         if not self._missing:
             if self._at == len(self._buffer):
                 self._buffer, self._at = b"", 0
@@ -78,9 +87,12 @@ class Parser:
         return self._read_arguments()
 
     def _read_arguments(self) -> list[bytes] | None:
+        missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
         while self._missing:
+            if self._missing <= missing_min or self._size > size_max:
+                return []
             if self._length == _INCOMPLETE:
-                self._length = self._announced(_BULK, COMMAND_BYTES_MAX - self._size)
+                self._length = self._announced(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
             if self._length == _INCOMPLETE or not self._fill(self._length + 2):
                 return None
             end = self._at + self._length

@@ -11,6 +11,7 @@ from raftcache.gateway.redis.replies import refusal
 PATTERN_BYTES_MAX: Final = 1024
 """The longest key, with every byte escaped."""
 
+_SPECIAL: Final = re.compile(rb"[*?\[\\]")
 _MEMBER: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.DOTALL)
 _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTALL)
 
@@ -27,6 +28,8 @@ class Pattern:
     def __init__(self, glob: bytes) -> None:
         """Raises: `InvalidRequest` if the pattern is too long."""
         check_pattern(glob)
+        self.glob = glob
+        self.prefix: bytes = prefix_of(glob)
         parts = [b""]
         for token in _TOKEN.finditer(glob):
             if token[0] == b"*":
@@ -43,6 +46,11 @@ class Pattern:
     def matches(self, name: bytes) -> bool:
         """Whether the whole name does."""
         return self._regex.fullmatch(name) is not None
+
+
+def prefix_of(glob: bytes) -> bytes:
+    """Returns what every name that matches the pattern begins with."""
+    return _SPECIAL.split(glob, maxsplit=1)[0]
 
 
 def _one_of(members: bytes, *, negated: bool) -> bytes:

@@ -1,13 +1,14 @@
 """SUBSCRIBE, PUBLISH and their relatives."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, pushed
+from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, pushed
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.jobs import pack, unpack
+from raftcache.gateway.redis.pacing import Steps
 from raftcache.gateway.redis.replies import CommandError, Encoded, refusal, text
 from raftcache.gateway.redis.spread import Call
 from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later, wrong_arity
@@ -17,8 +18,6 @@ from raftcache.kv.operations import Access
 
 NAME_BYTES_MAX: Final = 1024
 """Of a channel or pattern: room for the longest key behind a prefix. It bounds the time of a match."""
-TURN_CHANNELS_MAX: Final = 256
-"""Subscribed to in one turn: about a millisecond. One pattern may take longer to compile."""
 
 
 def _check_names(names: list[bytes]) -> None:
@@ -34,7 +33,7 @@ def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     _refuse_in_multi(client)
     _check_names(names)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
-        return Later(partial(_enter, client, kind, names, []))
+        return front.pacer.later(_enter(client, kind, names))
     # It learns what a scan would.
     front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [Access(b"", None, True, False)])
 
@@ -48,32 +47,35 @@ def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
             return
         # The watcher must stay while other names are entered first.
         front.channels.keyspace_subscriptions += 1
-        _enter(client, kind, names, [], partial(entered, done))
+        front.pacer.run(_enter(client, kind, names), partial(entered, done))
 
     return Later(lambda done: front.keyspace.watch(partial(watching, done)))
 
 
-def _enter(
-    client: Client, kind: bytes, names: list[bytes], replies: list[bytes], done: Callable[[object], None]
-) -> None:
-    """Subscribes to the names that have no reply yet, a few in each turn."""
+def _enter(client: Client, kind: bytes, names: list[bytes]) -> Steps:
     if _while_subscribed not in client.gates:
         client.gates.insert(0, _while_subscribed)
-    for name in names[len(replies) : len(replies) + (1 if kind == PATTERN else TURN_CHANNELS_MAX)]:
+    replies = []
+    for name in names:
+        if not client.connection.is_open():
+            break
         client.front.channels.subscribe(client, kind, name)
         replies.append(_confirmation(client, kind, b"subscribe", name))
-    if len(replies) < len(names) and client.connection.is_open():
-        client.front.loop.call_soon(partial(_enter, client, kind, names, replies, done))
-    else:
-        done(Encoded(b"".join(replies)))
+        yield
+    return Encoded(b"".join(replies))
 
 
 def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     _refuse_in_multi(client)
+    return client.front.pacer.later(_leave(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {}))))
+
+
+def _leave(client: Client, kind: bytes, names: list[bytes]) -> Steps:
     replies = []
-    for name in arguments[1:] or list(client.subscriptions.get(kind, {})):
+    for name in names:
         client.front.channels.unsubscribe(client, kind, name)
         replies.append(_confirmation(client, kind, b"unsubscribe", name))
+        yield
     return Encoded(b"".join(replies) or _confirmation(client, kind, b"unsubscribe", None))
 
 
@@ -118,9 +120,7 @@ def _publish(kind: bytes, client: Client, arguments: list[bytes]) -> object:
 
 def _publish_after_commit(kind: bytes, view: View, arguments: list[bytes]) -> object:
     """In a script. Nobody has received the message yet."""
-    message = _message(kind, arguments)
-    view.written_bytes += len(message)
-    view.messages.append(message)
+    view.publish(_message(kind, arguments))
     return 0
 
 
@@ -133,25 +133,35 @@ def _check_survey(arguments: list[bytes], limits: KvLimits) -> None:
 
 def _survey(client: Client, question: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
     """Of all nodes. On the cluster port of this one alone: there clients add the nodes up."""
-    channels = client.front.channels
+    front = client.front
+
+    def add_up(done: Callable[[object], None], answers: list[bytes | RaftCacheError]) -> None:
+        front.pacer.run(_totals(answers, reply), done)
+
     if client.mode == "cluster":
-        return Later(lambda done: done(reply(_totals([channels.survey(pack(question))]))))
-    return Later(lambda done: channels.surveys.ask(pack(question), lambda found: done(reply(_totals(found.values())))))
+        return Later(lambda done: front.channels.survey(pack(question), lambda answer: add_up(done, [answer])))
+    return Later(lambda done: front.channels.surveys.ask(pack(question), lambda found: add_up(done, [*found.values()])))
 
 
-def _totals(answers: Iterable[bytes]) -> dict[bytes, int]:
+def _totals(answers: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
     totals: dict[bytes, int] = {}
     for answer in answers:
-        for pair in unpack(answer):
-            name, count = unpack(pair)
-            totals[name] = totals.get(name, 0) + int(count)
-    return totals
+        if isinstance(answer, RaftCacheError):
+            raise answer
+        if answer == TOO_MANY:
+            raise refusal("ERR the names take more than limits.batch_reply_bytes_max")
+        for page in unpack(answer):
+            parts = unpack(page)
+            for name, count in zip(parts[::2], parts[1::2], strict=True):
+                totals[name] = totals.get(name, 0) + int(count)
+            yield
+    return reply(totals)
 
 
 def _channels(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     if len(arguments) > 3:
         raise wrong_arity(f"pubsub|{text(arguments[1]).lower()}")
-    return _survey(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], sorted)
+    return _survey(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], list)
 
 
 def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
@@ -182,7 +192,14 @@ def _subscription(kind: bytes) -> list[Command]:
     flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
     return [
         Command(
-            text(kind) + verb, arity, flags, positions, find_keys=_no_keys, serve=partial(serve, kind), in_multi="now"
+            text(kind) + verb,
+            arity,
+            flags,
+            positions,
+            find_keys=_no_keys,
+            serve=partial(serve, kind),
+            in_multi="now",
+            paced=True,
         )
         for verb, arity, serve in [("subscribe", -2, _subscribe), ("unsubscribe", -1, _unsubscribe)]
     ]

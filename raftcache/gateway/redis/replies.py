@@ -23,6 +23,8 @@ CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 _WORDED: Final = {"redis": "worded"}
 """Metadata of an error whose message is the whole text of a reply."""
 
+_HEAD_BYTES: Final = 12
+"""The type, the length and the line ends around a value of a few megabytes."""
 _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
 """mypyc compiles a format of `%b` alone; `%d` is left to the interpreter."""
 
@@ -73,9 +75,22 @@ def encode(value: object, protocol: int) -> bytes:
     return b"-" + _line(str(value))
 
 
+def encoded_bytes(value: object) -> int:
+    """Returns about how long `encode(value)` is, without copying any value."""
+    if isinstance(value, bytes):
+        return len(value) + _HEAD_BYTES
+    if isinstance(value, Encoded):
+        return len(value.data)
+    if isinstance(value, list):
+        return sum([encoded_bytes(each) for each in value]) + _HEAD_BYTES
+    if isinstance(value, dict):
+        return sum([encoded_bytes(each) for pair in value.items() for each in pair]) + _HEAD_BYTES
+    return len(str(value)) + _HEAD_BYTES
+
+
 def array(replies: list[bytes]) -> bytes:
     """An array of encoded replies."""
-    return b"*%d\r\n" % len(replies) + b"".join(replies)
+    return b"".join([b"*%d\r\n" % len(replies), *replies])
 
 
 def verbatim(lines: str, protocol: int) -> object:

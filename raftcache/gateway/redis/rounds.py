@@ -9,6 +9,7 @@ Rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
@@ -92,7 +93,7 @@ class Errand:
                 self._on_error(failure)
                 return
         self._deadline_ns = self._gateway.clock.monotonic_ns() + self._patience_ns
-        self._advance([self._replies[number] for number in sorted(self._replies)])
+        self._client.front.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
 
     def _advance(self, replies: list[Reply]) -> None:
         try:

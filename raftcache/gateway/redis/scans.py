@@ -119,8 +119,9 @@ def _stretches(client: Client, cursor: int) -> list[tuple[int, int, ShardId]]:
 
 
 def _keys(client: Client, arguments: list[bytes]) -> object:
-    prefix = re.split(rb"[*?\[\\]", arguments[1][: client.front.gateway.kv_limits.key_bytes_max], maxsplit=1)[0]
-    return in_rounds(client, "redis.keys", partial(_matching, client, prefix, Pattern(arguments[1])))
+    pattern = Pattern(arguments[1])
+    prefix = pattern.prefix[: client.front.gateway.kv_limits.key_bytes_max]
+    return in_rounds(client, "redis.keys", partial(_matching, client, prefix, pattern))
 
 
 def _matching(client: Client, prefix: bytes, pattern: Pattern) -> Rounds:

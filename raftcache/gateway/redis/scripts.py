@@ -17,12 +17,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import BatchTooLarge, InvalidRequest, RaftCacheError
+from raftcache.errors import BatchTooLarge, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.broadcast import Broadcast
+from raftcache.gateway.redis.broadcast import Broadcast, at_once
 from raftcache.gateway.redis.interpreter import Interpreter, Script
-from raftcache.gateway.redis.replies import CommandError, Encoded, encode, is_error, refusal, text
+from raftcache.gateway.redis.replies import CommandError, Encoded, is_error, refusal, text
 from raftcache.gateway.redis.table import Command, Later, integer
 from raftcache.gateway.redis.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.view import Unread, View
@@ -48,7 +48,7 @@ class _Calls:
         self._source = source
         self._allowed = allowed
         self._writes = writes
-        self._refusal: InvalidRequest | None = None
+        self._refusal: RaftCacheError | None = None
 
     def end(self, done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
         """Passes the script's outcome to `done`, or the first refusal that the script has met."""
@@ -63,21 +63,21 @@ class _Calls:
             return [_sha1(self._source if question[0] == b"name" else question[1])]
         if self._refusal is not None:
             return []
-        view, arguments = self._view, question[2:]
         try:
-            view.need([])
-            self._check(arguments)
-            reply = view.call(arguments)
-        except CommandError as error:
-            reply = error
-        except InvalidRequest as refused:
+            return [self._view.meter.encode(self._call(question[2:]), int(question[1]), kept=False)]
+        except RaftCacheError as refused:
             self._refusal = refused
             return []
         except Unread:
             return []
-        if view.written_bytes > (bytes_max := view.limits.transaction_bytes_max):
-            raise BatchTooLarge(f"the script writes more than limits.transaction_bytes_max allows, {bytes_max} bytes")
-        return [encode(reply, int(question[1]))]
+
+    def _call(self, arguments: list[bytes]) -> object:
+        self._view.need([])
+        try:
+            self._check(arguments)
+        except CommandError as error:
+            return error
+        return self._view.call(arguments)
 
     def _check(self, arguments: list[bytes]) -> None:
         try:
@@ -109,8 +109,8 @@ class Scripts:
         self._texts: OrderedDict[bytes, bytes] = OrderedDict()
         """By their SHA-1, the least recently used first."""
         self._texts_bytes = 0
-        self._loads = Broadcast(gateway, relay, b"redis.script_load", self._keep)
-        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", self._forget)
+        self._loads = Broadcast(gateway, relay, b"redis.script_load", at_once(self._keep))
+        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", at_once(self._forget))
 
     def commands(self) -> list[Command]:
         """For the front's table."""
@@ -138,7 +138,9 @@ class Scripts:
         request = [code, b"%d" % view.protocol, *arguments[2:]]
 
         def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(Script(request, view.deadline_ns, calls.answer, partial(calls.end, done)))
+            self._interpreter.run(
+                Script(request, view.sender, view.deadline_ns, calls.answer, partial(calls.end, done))
+            )
 
         return Later(start)
 
@@ -199,7 +201,7 @@ class Scripts:
                 done(error)
 
         def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(Script(request, deadline_ns, lambda _: [], partial(compiled, done)))
+            self._interpreter.run(Script(request, client.id, deadline_ns, lambda _: [], partial(compiled, done)))
 
         return Later(start)
 

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
+from raftcache.gateway.redis.costs import ReplyRoom, check_job
 from raftcache.gateway.redis.jobs import JOB_HEAD_BYTES, command_bytes
+from raftcache.gateway.redis.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.replies import encode, is_error
 from raftcache.gateway.redis.table import Command
 from raftcache.gateway.redis.work import Work, bytes_of
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 SHARE_BYTES: Final = 512
 PIECE_BYTES: Final = 128
 """Memory for each slot, and for each key or command."""
+AT_ONCE_BYTES_MAX: Final = 1 << 20
+"""Larger replies are put together within the time budget of the `Pacer`."""
 
 
 @dataclass(slots=True)
@@ -52,27 +56,38 @@ class SlotSizes:
         """Scripts without keys may join any slot."""
         self._key_bytes: dict[bytes, int] = {}
         """What each key has added for its place in the commit, where it appears only once."""
+        self._keys: dict[Slot, int] = {}
+        """The number of different keys."""
+        self._arguments: dict[Slot, int] = {}
+        self._keyless_arguments = 0
 
-    def add(self, call: Call) -> None:
+    def add(self, call: Call) -> Steps:
         """Counts a command on keys."""
         command, arguments = call.command, call.arguments
         if not call.keys:
             self._keyless_bytes += command_bytes(arguments)
+            self._keyless_arguments += len(arguments)
         overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.positions[2]
         for place, key in enumerate(call.keys):
+            slot = slot_of(key)
+            if key not in self._key_bytes:
+                self._keys[slot] = self._keys.get(slot, 0) + 1
             size = max(0, overhead + len(key) - self._key_bytes.get(key, 0))
             if size:
                 self._key_bytes[key] = overhead + len(key)
-            if command.split is not None:
-                size += command_bytes([command.split.each, *arguments[1 + place * step : 1 + (place + 1) * step]])
-            elif place == 0:
-                size += command_bytes(arguments)
-            slot = slot_of(key)
+            if command.split is not None or place == 0:
+                piece = arguments
+                if command.split is not None:
+                    piece = [command.split.each, *arguments[1 + place * step : 1 + (place + 1) * step]]
+                size += command_bytes(piece)
+                self._arguments[slot] = self._arguments.get(slot, 0) + len(piece)
             self._bytes[slot] = self._bytes.get(slot, 0) + size
+            yield
+        return None
 
-    def slot_count(self) -> int:
-        """Returns the number of slots in which the commands have keys."""
-        return len(self._bytes)
+    def slots(self) -> set[Slot]:
+        """Returns the slots in which the commands have keys."""
+        return set(self._bytes)
 
     def check(self, limits: KvLimits) -> None:
         """Raises: `BatchTooLarge` if the commands of one slot may not fit."""
@@ -81,15 +96,19 @@ class SlotSizes:
             raise BatchTooLarge(
                 f"the commands on one slot take about {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
             )
+        arguments = self._keyless_arguments + max(self._arguments.values(), default=0)
+        check_job(keys=max(self._keys.values(), default=0), arguments=arguments)
 
 
-def check_split(call: Call, limits: KvLimits) -> None:
+def check_split(call: Call, limits: KvLimits) -> Steps:
     """Raises: `BatchTooLarge` if a write to several slots, such as an MSET, is too large for one of them."""
-    if 2 * bytes_of(call.arguments) + REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2) > limits.transaction_bytes_max:
+    size_max = 2 * bytes_of(call.arguments) + REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
+    if len(call.keys) > AT_ONCE_MAX or size_max > limits.transaction_bytes_max:
         sizes = SlotSizes()
-        sizes.add(call)
-        if sizes.slot_count() > 1:
+        yield from sizes.add(call)
+        if len(sizes.slots()) > 1:
             sizes.check(limits)
+    return None
 
 
 class _Share(Work):
@@ -102,11 +121,11 @@ class _Share(Work):
         """Of its commands among all pieces."""
 
     def succeed(self, replies: list[bytes]) -> None:
-        self.spread.take(self.places, replies)
+        self.spread.take(self, replies)
 
     def fail(self, error: RaftCacheError) -> None:
         self.spread.failure = error
-        self.spread.take(self.places, [encode(error, self.client.protocol)] * len(self.places))
+        self.spread.take(self, [encode(error, self.client.protocol)] * len(self.places))
 
 
 class Spread:
@@ -115,6 +134,9 @@ class Spread:
     def __init__(self, client: Client, calls: list[Call], done: Callable[[Spread], None]) -> None:
         self.failure: RaftCacheError | None = None
         """Of one of the slots."""
+        self.replies: list[bytes] = []
+        """One for each call, when `done` is called."""
+        self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
         self._client = client
         self._calls = calls
         self._done = done
@@ -123,8 +145,8 @@ class Spread:
         self._held_bytes = 0
         self._awaited = 0
 
-    def start(self, expected: list[bytes] | None = None) -> None:
-        """`expected`: see `Job.expected`; only for calls of one slot."""
+    def start(self, expected: list[bytes] | None = None) -> Steps:
+        """Sends the calls to their slots. `expected` is as in `Job`, and only for calls of one slot."""
         shares: dict[Slot, _Share] = {}
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
@@ -132,50 +154,63 @@ class Spread:
             split, step = call.command.split, call.command.positions[2]
             if split is None:
                 self._add(shares, call.keys[0] if call.keys else anywhere, call.command, call.arguments)
+                yield
                 continue
             each = self._client.table.commands[split.each]
             for at in range(1, len(call.arguments), step):
                 self._add(shares, call.arguments[at], each, [split.each, *call.arguments[at : at + step]])
+                yield
         self._awaited = len(shares)
-        self._held_bytes = SHARE_BYTES * len(shares) + PIECE_BYTES * len(self._pieces)
-        self._client.hold(self._held_bytes)
         for share in shares.values():
             share.expected, share.alone = expected, bool(expected)
             self._client.lanes.admit(share)
+            yield
+        return None
+
+    def _hold(self, size: int) -> None:
+        self._held_bytes += size
+        self._client.hold(size)
 
     def _add(self, shares: dict[Slot, _Share], key: bytes, command: Command, arguments: list[bytes]) -> None:
         slot = slot_of(key)
         share = shares.get(slot)
         if share is None:
             share = shares[slot] = _Share(self, self._client, slot)
+            self._hold(SHARE_BYTES)
+        self._hold(PIECE_BYTES)
         share.shortcut = None if share.commands else command.shortcut
         share.writes = share.writes or command.writes
         share.commands.append(arguments)
         share.places.append(len(self._pieces))
         self._pieces.append(b"")
 
-    def take(self, places: list[int], replies: list[bytes]) -> None:
+    def take(self, share: _Share, replies: list[bytes]) -> None:
         """Notes the replies of one slot. Those for a client that is gone are dropped: no limit counts them."""
         if not self._client.connection.lost:
-            for place, reply in zip(places, replies, strict=False):
-                self._pieces[place] = reply
-            size = sum(map(len, replies))
-            self._held_bytes += size
-            self._client.hold(size)
+            size = 0
+            for place, reply in zip(share.places, replies, strict=False):
+                piece = self._pieces[place] = self._room.fit(reply, wrote=share.writes)
+                size += len(piece)
+            self._hold(size)
         self._awaited -= 1
-        if not self._awaited:
-            self._client.hold(-self._held_bytes)
-            self._done(self)
+        if self._awaited:
+            return
+        if len(self._pieces) <= AT_ONCE_MAX and self._held_bytes <= AT_ONCE_BYTES_MAX:
+            run_at_once(self._finish())
+        else:
+            self._client.front.pacer.start(self._finish())
 
-    def replies(self) -> list[bytes]:
-        """One for each call."""
-        replies = []
+    def _finish(self) -> Steps:
         at = 0
         for call in self._calls:
             count = 1 if call.command.split is None else len(call.keys)
-            replies.append(_merge(call.command, self._pieces[at : at + count]))
+            self.replies.append(_merge(call.command, self._pieces[at : at + count]))
             at += count
-        return replies
+            yield
+        self._pieces = []
+        self._hold(-self._held_bytes)
+        self._done(self)
+        return None
 
 
 def _merge(command: Command, pieces: list[bytes]) -> bytes:

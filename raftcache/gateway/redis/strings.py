@@ -107,9 +107,9 @@ def _getrange(view: View, arguments: list[bytes]) -> object:
     value = view.value(arguments[1], counted=True) or b""
     if last < first < 0:
         return b""
-    # Two slices: compiled, one that ends before it begins raises `SystemError`.
-    lo, hi = [max(0, len(value) + at) if at < 0 else at for at in (first, last)]
-    return value[: hi + 1][lo:]
+    lo, hi = [max(0, len(value) + at) if at < 0 else min(at, len(value)) for at in (first, last)]
+    # Compiled, a slice that ends before it begins raises `SystemError`.
+    return value[lo : hi + 1] if lo <= hi else b""
 
 
 def _setrange(view: View, arguments: list[bytes]) -> object:

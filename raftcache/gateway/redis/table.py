@@ -2,6 +2,9 @@
 
 A command on keys has `run`: its one definition, which serves it alone, in MULTI and in a script. Any other command has `serve`, and
 runs on the node that the client is connected to. Both get the arguments with the command's name first, and return a reply (`replies`).
+
+A call of `run` or `serve` is one step of the event loop, and must take a few microseconds for each argument at most. A `serve` that
+takes longer returns `Pacer.later`. `costs` limits the rest.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftcache.gateway.redis.replies import CommandError, text
+from raftcache.gateway.redis.replies import CommandError, refusal, text
 from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
 from raftcache.kv.operations import KeyOperation, Result
 
@@ -24,6 +27,9 @@ ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
 ALL_KEYS: Final = (1, -1, 1)
 PAIRS: Final = (1, -1, 2)
+
+STEP_ARGUMENTS_MAX: Final = 10_000
+"""The arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
@@ -70,6 +76,7 @@ class Command:
         rewrite: Callable[[Client, list[bytes]], list[bytes]] | None = None,
         serve: Callable[[Client, list[bytes]], object] | None = None,
         in_multi: str = "after",
+        paced: bool = False,
     ) -> None:
         self.name = name
         """In lower case; of a subcommand `client|id`."""
@@ -91,6 +98,8 @@ class Command:
         self.serve = serve
         self.in_multi = in_multi
         """When `serve` is called: `now`, unqueued; `after` the commands on keys; `between` those before it and those behind it."""
+        self.paced = paced or split is not None
+        """Whether it is checked and run a few arguments at a time, so that it may have more than `STEP_ARGUMENTS_MAX`."""
         self.subcommands: dict[bytes, Command] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
@@ -106,6 +115,8 @@ class Command:
 
     def checked_keys(self, arguments: list[bytes], limits: KvLimits) -> list[bytes]:
         """The same, held to the limits, so that no command fails half done. Raises: `CommandError`, `InvalidRequest`."""
+        if len(arguments) > STEP_ARGUMENTS_MAX:
+            raise refusal(f"ERR '{self.name}' may have {STEP_ARGUMENTS_MAX} arguments: split it")
         keys = self.keys(arguments)
         for key in keys:
             check_key(key, limits)

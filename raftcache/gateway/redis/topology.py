@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.addresses import parse_address
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.broadcast import Broadcast
+from raftcache.gateway.redis.broadcast import Broadcast, at_once
 from raftcache.gateway.routes import ShardRoute
 from raftcache.ids import NodeId, ShardId
 
@@ -70,7 +70,7 @@ class Topology:
         self._alone_since_ns: int | None = None
         """Since when only a minority answers, which lacks a leader."""
         self._waiting: list[Callable[[], None]] = []
-        self._census = Broadcast(front.gateway, front.relay, b"redis.census", self._introduce, CENSUS_MS)
+        self._census = Broadcast(front.gateway, front.relay, b"redis.census", at_once(self._introduce), CENSUS_MS)
 
     def advertise(self, address: str) -> None:
         """This node has a cluster port, which clients dial so."""

@@ -20,8 +20,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.costs import ReplyRoom, check_job
+from raftcache.gateway.redis.pacing import Steps
 from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode, error_text, refusal
-from raftcache.gateway.redis.spread import Call, SlotSizes, Spread, slots_of
+from raftcache.gateway.redis.spread import Call, SlotSizes, Spread
 from raftcache.gateway.redis.table import ALL_KEYS, Command, Later
 from raftcache.gateway.redis.view import View
 from raftcache.gateway.redis.work import bytes_of
@@ -53,21 +55,35 @@ class Transaction:
         """Why a WATCH has failed."""
         self.sizes = SlotSizes()
         """Of the queued commands."""
+        self.divider = ""
+        """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
         self.held_bytes = 0
 
     def is_pending(self) -> bool:
         """Returns whether the client has begun a transaction with WATCH or MULTI."""
         return self.open or bool(self.watched) or self.watch_failure is not None
 
-    def queue(self, call: Call) -> None:
-        """Raises: `CommandError`."""
+    def why_not_atomic(self, *, with_watched: bool) -> str:
+        """Returns the error for a client that needs EXEC to be atomic as a whole, or "" if it is."""
+        slots = self.sizes.slots()
+        if with_watched and self.watched:
+            slots.add(slot_of(next(iter(self.watched))))
+        if len(slots) > 1:
+            return CROSSSLOT
+        return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
+
+    def queue(self, call: Call) -> Steps:
+        """Adds a command to the transaction. Raises: `CommandError`."""
         size = self.held_bytes + bytes_of(call.arguments)
         if size > QUEUED_BYTES_MAX:
             raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
         self.held_bytes = size
+        if self.queued and self.queued[-1].command.in_multi == "between":
+            self.divider = self.divider or self.queued[-1].command.name
         self.queued.append(call)
         if call.command.serve is None:
-            self.sizes.add(call)
+            yield from self.sizes.add(call)
+        return None
 
 
 def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheError) -> object:
@@ -100,6 +116,8 @@ class _Exec:
         self._client = client
         self._done = done
         self._calls = transaction.queued
+        self._atomic = not transaction.why_not_atomic(with_watched=False)
+        self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
@@ -110,20 +128,26 @@ class _Exec:
 
     def proceed(self) -> None:
         """Goes on until something must be waited for."""
+        self._client.front.pacer.start(self._proceed())
+
+    def _proceed(self) -> Steps:
         while self._others or self._watched or self._next < len(self._calls):
             if self._others:
                 place = self._others.popleft()
                 self._client.serve(self._calls[place], partial(self._on_served, place))
-                return
-            places = self._next_phase()
+                return None
+            places: list[int] = []
+            yield from self._next_phase(places)
             calls = mark_calls(list(self._watched)) + [self._calls[place] for place in places]
             if calls:
-                Spread(self._client, calls, partial(self._on_spread, places)).start(list(self._watched.values()))
-                return
+                spread = Spread(self._client, calls, partial(self._on_spread, places))
+                yield from spread.start(list(self._watched.values()))
+                return None
         self._finish(Encoded(array(self._replies)))
+        return None
 
-    def _next_phase(self) -> list[int]:
-        places = []
+    def _next_phase(self, places: list[int]) -> Steps:
+        """Adds the commands on keys of the next phase to `places`, and the others to `_others`."""
         while self._next < len(self._calls):
             command = self._calls[self._next].command
             if command.serve is None:
@@ -133,19 +157,25 @@ class _Exec:
             self._next += 1
             if command.in_multi == "between":
                 break
-        return places
+            yield
+        return None
 
     def _on_spread(self, places: list[int], spread: Spread) -> None:
-        marks, replies = list(self._watched.values()), spread.replies()
+        marks, replies = list(self._watched.values()), spread.replies
         self._watched = {}
-        if spread.failure is not None and not _why_not_atomic(self._calls):
+        if spread.failure is not None and self._atomic:
             self._finish(spread.failure)
         elif replies[: len(marks)] != marks:
             self._finish(_aborted(self._client))
         else:
-            for place, reply in zip(places, replies[len(marks) :], strict=True):
-                self._note(place, reply)
-            self.proceed()
+            self._client.front.pacer.start(self._note_all(places, replies[len(marks) :]))
+
+    def _note_all(self, places: list[int], replies: list[bytes]) -> Steps:
+        for place, reply in zip(places, replies, strict=True):
+            self._note(place, reply)
+            yield
+        yield from self._proceed()
+        return None
 
     def _on_served(self, place: int, reply: object) -> None:
         self._note(place, encode(reply, self._client.protocol))
@@ -154,22 +184,13 @@ class _Exec:
 
     def _note(self, place: int, reply: bytes) -> None:
         if not self._client.connection.lost:
-            self._replies[place] = reply
+            reply = self._replies[place] = self._room.fit(reply, wrote=self._calls[place].command.writes)
             self._held_bytes += len(reply)
             self._client.hold(len(reply))
 
     def _finish(self, reply: object) -> None:
         self._client.hold(-self._held_bytes)
         self._done(reply)
-
-
-def _why_not_atomic(calls: list[Call]) -> str:
-    if len(slots_of(calls)) > 1:
-        return CROSSSLOT
-    for call in calls[:-1]:
-        if call.command.in_multi == "between":
-            return f"ERR '{call.command.name}' cannot be part of an atomic transaction"
-    return ""
 
 
 def _aborted(client: Client) -> object:
@@ -198,9 +219,9 @@ def _exec(client: Client, arguments: list[bytes]) -> object:
     if transaction.watched and transaction.namespace != client.namespace:
         raise CommandError(_OTHER_DATABASE)
     if transaction.watched or client.strict:
-        if reason := _why_not_atomic(mark_calls(list(transaction.watched)) + transaction.queued):
+        if reason := transaction.why_not_atomic(with_watched=True):
             raise CommandError(reason)
-    elif transaction.sizes.slot_count() > 1 or _why_not_atomic(transaction.queued):
+    elif transaction.why_not_atomic(with_watched=False):
         try:
             transaction.sizes.check(client.front.gateway.kv_limits)
         except InvalidRequest as error:
@@ -227,18 +248,22 @@ def _watch(client: Client, arguments: list[bytes]) -> object:
         return on_rejected(client, arguments[0], refusal(_OTHER_DATABASE))
     if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
         return on_rejected(client, arguments[0], refusal(CROSSSLOT))
+    try:
+        check_job(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
+    except InvalidRequest as error:
+        return on_rejected(client, arguments[0], error)
 
     def note(done: Callable[[object], None], spread: Spread) -> None:
         if spread.failure is None:
             transaction.namespace = client.namespace
             transaction.held_bytes += 3 * bytes_of(keys)  # with marks and their table
-            for key, mark in zip(keys, spread.replies(), strict=True):
+            for key, mark in zip(keys, spread.replies, strict=True):
                 transaction.watched.setdefault(key, mark)
         else:
             transaction.watch_failure = spread.failure
         done(spread.failure or "OK")
 
-    return Later(lambda done: Spread(client, mark_calls(keys), partial(note, done)).start())
+    return Later(lambda done: client.front.pacer.start(Spread(client, mark_calls(keys), partial(note, done)).start()))
 
 
 def _mark(view: View, arguments: list[bytes]) -> object:

@@ -3,12 +3,14 @@
 Rules of this file:
 - nothing waits. A key that has not been read raises `Unread`; the executor reads it, and runs all commands again on a new view;
 - only a key whose stored state a command has looked at becomes a condition of the commit;
+- every write is charged to the job's `Meter`, which raises a `RaftCacheError` beyond a limit;
 - time stands still, as in a Redis script.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.gateway.redis.costs import Meter, check_job
 from raftcache.gateway.redis.replies import CommandError, refusal, text
 from raftcache.gateway.redis.table import Table
 from raftcache.ids import Slot
@@ -16,6 +18,7 @@ from raftcache.kv.lifetime import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS
 from raftcache.kv.limits import KvLimits, check_value
 from raftcache.kv.operations import Commit, Delete, KeyEntry, KeyOperation, Put, Removal, Touch
 from raftcache.kv.operations.commit import mark_of
+from raftcache.kv.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.kv.slots import slot_of
 
 
@@ -66,6 +69,7 @@ class View:
         self,
         table: Table,
         limits: KvLimits,
+        meter: Meter,
         slot: Slot,
         read: dict[bytes, KeyEntry | None],
         *,
@@ -74,6 +78,7 @@ class View:
     ) -> None:
         self.table = table
         self.limits = limits
+        self.meter = meter
         self.slot = slot
         self.now_ms = now_ms
         """The time of day, by the wall clocks of a majority of the shard's voters."""
@@ -85,8 +90,8 @@ class View:
         """Once there is one, this run is void, even if somebody has caught the exception."""
         self.deadline_ns = 0
         """Of the job."""
-        self.written_bytes = 0
-        """Of the last value that each key was given, and of `messages`."""
+        self.sender = 0
+        """See `Job.sender`."""
         self.messages: list[bytes] = []
         """To be published after the commit; see `Channels.publish`."""
         self.hits = 0
@@ -153,9 +158,10 @@ class View:
         if expiry is None:
             item = self.get(key)
             expiry = UNSTATED if item is None else item.expiry
-        self._changed[key] = None if expiry.left_ms < 0 else Item(value, expiry)
-        self.written_bytes += len(value) - self._written.get(key, 0)
+        self.meter.write(len(value), replaced=self._written.get(key, 0))
         self._written[key] = len(value)
+        self._changed[key] = None if expiry.left_ms < 0 else Item(value, expiry)
+        check_job(keys=len(self._changed))
 
     def retime(self, key: bytes, expiry: Expiry) -> None:
         """Gives the key another TTL, if it exists. Raises: `Unread`."""
@@ -167,8 +173,14 @@ class View:
         """Removes the key; whether it existed. Raises: `Unread`."""
         if self.get(key) is None:
             return False
+        self.meter.write(0, replaced=self._written.pop(key, 0))
         self._changed[key] = None
         return True
+
+    def publish(self, message: bytes) -> None:
+        """Adds to `messages`. Raises: `RaftCacheError` if the job writes too much."""
+        self.meter.write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
+        self.messages.append(message)
 
     def commit(self, namespace: int) -> Commit:
         """All changes, on the condition that what the commands saw is still so."""

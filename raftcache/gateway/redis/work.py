@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftcache.errors import RaftCacheError
@@ -97,3 +98,8 @@ def bytes_of(arguments: list[bytes]) -> int:
     for argument in arguments:
         size += 48 + len(argument)
     return size
+
+
+def bytes_of_all(commands: list[list[bytes]]) -> int:
+    """Returns the sum of `bytes_of` for many commands, without a loop in Python."""
+    return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))

@@ -10,13 +10,15 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.redis.costs import check_reply_bytes
 from raftcache.gateway.redis.jobs import pack, unpack
 
 
 class Child:
     """The process ends with its socket, so also when the node is killed."""
 
-    def __init__(self, *, cpu_ms: int, memory_bytes: int) -> None:
+    def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
+        self._message_bytes_max = message_bytes_max
         lupa = find_spec("lupa")
         if lupa is None or lupa.origin is None:
             raise InvalidRequest("scripts need the package lupa on every node; the extra `lua` brings it")
@@ -32,19 +34,23 @@ class Child:
         self._end = weakref.finalize(self, _end, self._process, self._socket)
         self._socket.setblocking(False)
         self._poll = select.poll()
-        self._unsent = bytearray()
+        self._unsent = memoryview(b"")
         self._received = bytearray()
 
     def send(self, message: list[bytes]) -> None:
-        self._unsent.extend(pack(message))
+        """Begins to send a message. The process has read the one before, because it has answered."""
+        self._unsent = memoryview(pack(message))
 
     def receive(self) -> list[bytes] | None:
-        """The next message, if it comes within a millisecond. Raises: `ConnectionError` if the process has ended."""
+        """Returns the next message, if it comes within a millisecond.
+
+        Raises: `ConnectionError` if the process has ended; `BatchTooLarge` if it announces more than `message_bytes_max` bytes.
+        """
         try:
             if self._unsent:
                 self._poll.register(self._socket, select.POLLOUT)
                 self._poll.poll(1)
-                del self._unsent[: self._socket.send(self._unsent)]
+                self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
             self._poll.register(self._socket, select.POLLIN)
             if self._unsent or not self._poll.poll(1):
                 return None
@@ -54,10 +60,13 @@ class Child:
         if not data:
             raise ConnectionResetError
         self._received.extend(data)
-        if len(self._received) < 4 + int.from_bytes(self._received[:4], "little"):
+        size = int.from_bytes(self._received[:4], "little")
+        check_reply_bytes(size, self._message_bytes_max)
+        if len(self._received) < 4 + size:
             return None
+        del self._received[:4]
         message, self._received = bytes(self._received), bytearray()
-        return unpack(message[4:])
+        return unpack(message)
 
     def end(self) -> int:
         """Kills it, unless it has ended. Returns its exit status."""

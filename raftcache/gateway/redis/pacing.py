@@ -1,0 +1,79 @@
+"""Long work of the Redis ports, done in steps so that no turn of the event loop lasts long.
+
+Work whose amount a client chooses is written as a generator that yields after each small step. `Pacer` runs it while the turn's time
+budget lasts, and goes on in later turns.
+"""
+
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Final
+
+from raftcache.clock import Clock
+from raftcache.edge.handlers import BUG
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.replies import CommandError
+from raftcache.gateway.redis.table import Later
+from raftcache.time_budget import SharedBudget
+
+Steps = Generator[None, None, object]
+"""Work that yields wherever it may pause, and returns its result."""
+
+AT_ONCE_MAX: Final = 256
+"""Work on so many arguments or replies takes about a millisecond at most, and is done in one step."""
+
+
+class Pacer:
+    """Runs the `Steps` of one node, all within one time budget for each turn."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        call_soon: Callable[[Callable[[], None]], object],
+        on_bug: Callable[[Exception], None],
+        budget_ns: int,
+    ) -> None:
+        self._budget = SharedBudget(clock, call_soon, budget_ns)
+        self._on_bug = on_bug
+
+    def run(self, steps: Steps, done: Callable[[object], None]) -> None:
+        """Runs `steps`, now or in later turns. `done` gets their result, or the `CommandError` or `RaftCacheError` that they raise."""
+        result: object
+        try:
+            while not self._budget.spent():
+                next(steps)
+        except StopIteration as end:
+            result = end.value
+        except (CommandError, RaftCacheError) as error:
+            result = error
+        except Exception as error:  # noqa: BLE001 - the supervisor of paced work: a bug leaves no client waiting
+            self._on_bug(error)
+            result = RaftCacheError(BUG)
+        else:
+            self._budget.defer(partial(self.run, steps, done))
+            return
+        done(result)
+
+    def start(self, steps: Steps) -> None:
+        """Runs steps whose result nobody waits for."""
+        self.run(steps, _ignore)
+
+    def later(self, steps: Steps) -> Later:
+        """Returns the reply of a command that `steps` compute."""
+        return Later(partial(self.run, steps))
+
+    def call(self, step: Callable[[], None]) -> None:
+        """Calls a single costly step: now if this turn has time left, else in a later turn."""
+        if self._budget.spent():
+            self._budget.defer(step)
+        else:
+            step()
+
+
+def run_at_once(steps: Steps) -> None:
+    """Runs steps that are known to be few, without a pause."""
+    for _ in steps:
+        pass
+
+
+def _ignore(result: object) -> None:
+    pass
