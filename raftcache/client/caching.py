@@ -1,21 +1,18 @@
-"""`@cached`: from a function's arguments to its key, and the wrappers for threads and asyncio. `memo` has the protocol."""
+"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `memo` talks to the cluster."""
 
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import date, time, timedelta
-from decimal import Decimal
-from enum import Enum
-from string import Formatter
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
-from uuid import UUID
 
 from raftcache.client import codecs
 from raftcache.client.async_client import AsyncClient
+from raftcache.client.cache_keys import CallKey, Template, custom_key, spell
 from raftcache.client.codecs import Codec
 from raftcache.client.course import Core
 from raftcache.client.expiry import Duration, milliseconds
+from raftcache.client.function_identity import identify
 from raftcache.client.memo import Memo, Policy
 from raftcache.client.steps import Flow
 from raftcache.client.sync_client import Client
@@ -26,8 +23,6 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 _LOG = logging.getLogger("raftcache.cached")
-_PLAIN = (type(None), int, float, str, bytes, date, time, timedelta, Decimal, Enum, UUID)
-"""Types whose `repr` says all about a value, and the same in every process."""
 
 
 class CachedFunction(Protocol[P, T_co]):
@@ -64,6 +59,8 @@ def cached(
       name with all arguments. `function.invalidate(...)` drops one result, `client.invalidate_tag` all with a tag.
     - `compute_timeout`: after so long another caller computes too. Nobody waits longer than twice this.
     - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise.
+
+    Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
@@ -81,7 +78,7 @@ def cached(
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
             raise TypeError(f"{function!r}: `def` is cached with a Client, `async def` with an AsyncClient")
-        cache = _FunctionCache(function, policy, key, tags, fail_open=fail_open)
+        cache = _FunctionCache(function, policy, _key_maker(client, function, key), tags, fail_open=fail_open)
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
         # A real function, so that it works as a method and frameworks see whether to await it.
         wrapper: Any = functools.wraps(function)(call)
@@ -91,6 +88,26 @@ def cached(
     return decorate
 
 
+def _key_maker(
+    client: Client | AsyncClient, function: Callable[..., Any], key: str | Callable[..., str] | None
+) -> Callable[[inspect.BoundArguments], CallKey]:
+    """Returns what makes the key of a call of `function` from its arguments. `key` is the parameter of `cached`."""
+    if callable(key):
+        return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
+    if key is not None:
+        template = Template(key)
+        template.check_lossless()
+        return lambda bound: template.key(bound.arguments)
+    identity = identify(function, (frozenset(client._options.endpoints), client._options.namespace))
+
+    def default_key(bound: inspect.BoundArguments) -> CallKey:
+        values = bound.arguments.values()
+        name = f"{identity.name}({','.join([spell(value, sort_dicts=True) for value in values])})"
+        return CallKey(name, identity.variant + spell(tuple(values)))
+
+    return default_key
+
+
 class _FunctionCache:
     """One decorated function."""
 
@@ -98,19 +115,17 @@ class _FunctionCache:
         self,
         function: Callable[..., Any],
         policy: Policy,
-        key: str | Callable[..., str] | None,
+        key_of: Callable[[inspect.BoundArguments], CallKey],
         tags: Sequence[str] | Callable[..., Iterable[str]],
         *,
         fail_open: bool,
     ) -> None:
-        if key is None and (inspect.ismethod(function) or getattr(function, "__name__", "<lambda>") == "<lambda>"):
-            raise TypeError("a lambda, a partial or a bound method has no name of its own to make keys of: give `key`")
         self._function = function
         self._name = f"{function.__module__}.{getattr(function, '__qualname__', type(function).__name__)}"
         self._signature = inspect.signature(function)
         self._policy = policy
-        self._key = key
-        self._tags = tags if callable(tags) else _listed(tags)
+        self._key_of = key_of
+        self._tags = tags if callable(tags) else [Template(tag) for tag in _listed(tags)]
         self._fail_open = fail_open
 
     def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
@@ -156,17 +171,11 @@ class _FunctionCache:
     def _memo(self, core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Memo:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        if self._key is None:
-            key = self._name + _spelled(list(bound.arguments.values()))
-        elif callable(self._key):
-            key = self._key(*bound.args, **bound.kwargs)
-        else:
-            key = _TEMPLATES.vformat(self._key, (), bound.arguments)
         if callable(self._tags):
             tags = _listed(self._tags(*bound.args, **bound.kwargs))
         else:
-            tags = [_TEMPLATES.vformat(tag, (), bound.arguments) for tag in self._tags]
-        return Memo(core, self._policy, key, tags)
+            tags = [tag.tag(bound.arguments) for tag in self._tags]
+        return Memo(core, self._policy, self._key_of(bound), tags)
 
     def _keep(self, memo: Memo, result: Any) -> Flow[Any]:
         """Stores a result, and returns it as a hit would: what the codec changes must not depend on who computed."""
@@ -187,40 +196,7 @@ class _FunctionCache:
             return None
 
 
-class _Templates(Formatter):
-    """Refuses an object that prints as its address: the next object at that address would get its results."""
-
-    def get_value(self, key: int | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if isinstance(key, int) or key not in kwargs:
-            raise TypeError(f"{{{key}}} in a key or tag names none of the function's parameters ({', '.join(kwargs)})")
-        return kwargs[key]
-
-    def convert_field(self, value: object, conversion: str | None) -> Any:
-        converted = super().convert_field(value, conversion)
-        if str(converted) == object.__repr__(value):
-            raise TypeError(
-                f"cached cannot make a key or tag of a {type(value).__name__}: name a field, as in {{user.id}}"
-            )
-        return converted
-
-
-_TEMPLATES = _Templates()
-
-
 def _listed(tags: Iterable[str]) -> list[str]:
     if isinstance(tags, str):
         raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
     return list(tags)
-
-
-def _spelled(value: object) -> str:
-    """An argument as text that is equal in all processes. Raises: `TypeError` where there is none."""
-    if isinstance(value, _PLAIN):
-        return repr(value)
-    if isinstance(value, list | tuple):
-        return f"({','.join(map(_spelled, value))})"
-    if isinstance(value, set | frozenset):
-        return f"set({','.join(sorted(map(_spelled, value)))})"
-    if isinstance(value, dict):
-        return f"dict({','.join(sorted(map(_spelled, value.items())))})"
-    raise TypeError(f"cached cannot make a key of a {type(value).__name__}: give `key`, as in key='user:{{user.id}}'")

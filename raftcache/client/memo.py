@@ -1,14 +1,16 @@
 """One result of a `cached` function in the cluster: who computes it, and whether it may be stored. Flows, see `steps`.
 
-    {cached:KEY}         the result, and the seal of its tags
-    {cached:KEY}:claim   a random token, while somebody computes
-    cached-tag:TAG       a random token
+    {cached:KEY}           the result, its variant (see `cache_keys`), and its seal
+    {cached:KEY}:VARIANT   the same for another variant than that of the first key, which is rare
+    {cached:KEY}:claim     a random token, while somebody computes
+    cached-tag:TAG         a random token
 
 Rules of this file:
 - invalidating a key deletes its claim, then its result. A result is stored only while the claim has the token that it had before
   the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache at Facebook", 3.2.1);
 - invalidating a tag deletes its token. Tags lie in other slots, so they are checked on every read: the seal is a hash of the
   tokens as they were before the computation;
+- the seal of another variant also covers the revision that created `{cached:KEY}`, so deleting that key invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
 - whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
   `compute_timeout` would never be cached;
@@ -23,6 +25,7 @@ from struct import Struct
 from typing import Any
 
 from raftcache.client import ops, when
+from raftcache.client.cache_keys import CallKey
 from raftcache.client.calls import get_many
 from raftcache.client.codecs import Codec
 from raftcache.client.course import Core
@@ -42,9 +45,9 @@ TOKEN_BYTES = 16
 TURNS_MAX = 2
 """Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
 
-_HEAD = Struct(">16sd?")
-"""Seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
-_FORMAT = b"raftcache memo 1"
+_HEAD = Struct(">16s16sd?")
+"""Variant; seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
+_FORMAT = b"raftcache memo 2"
 """Goes into the seal, so results of another format are misses."""
 
 
@@ -72,17 +75,31 @@ class Hit:
 class Claim:
     """The right to store a result."""
 
+    key: bytes
     token: bytes
     seal: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class _Lookup:
+    """What one look at the cluster has found."""
+
+    key: bytes
+    """Where the result of this call's variant is stored."""
+    entry: Entry | None
+    tags: list[Entry | None]
+    generation: int
+    """The revision that created the first variant's key, if `key` is that of another variant; else 0."""
 
 
 class Memo:
     """One call of a cached function: `look`, after a miss `store`, and always `release`."""
 
-    def __init__(self, core: Core, policy: Policy, key: str, tags: list[str]) -> None:
+    def __init__(self, core: Core, policy: Policy, key: CallKey, tags: list[str]) -> None:
         self._core = core
         self._policy = policy
-        self._key = b"{cached:%b}" % shortened(key)
+        self._key = b"{cached:%b}" % shortened(key.name)
+        self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag) for tag in tags})
         self._claim: Claim | None = None
@@ -96,11 +113,11 @@ class Memo:
         clock, pause = self._core.clock, POLL_SECONDS_MIN
         give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
         while True:
-            entry, *tags = yield from get_many(self._core, [self._key, *self._tag_keys], consistency="linearizable")
-            hit = self._hit(entry, tags)
+            found = yield from self._read()
+            hit = self._hit(found)
             if hit is not None and hit.fresh:
                 return hit
-            if (yield from self._try_claim(entry)):
+            if (yield from self._try_claim(found)):
                 return None
             if hit is not None or len(self._turns) > TURNS_MAX or clock.monotonic_ns() >= give_up_ns:
                 return hit
@@ -113,8 +130,8 @@ class Memo:
         if claim is None:
             return
         ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
-        value = _HEAD.pack(claim.seal, policy.stale_ttl, data is None) + (data or b"")
-        put = ops.put(self._key, value, ttl=ttl + policy.stale_ttl)
+        value = _HEAD.pack(self._variant, claim.seal, policy.stale_ttl, data is None) + (data or b"")
+        put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from run_operation(self._core, store, None)
         self._undo = None
@@ -130,11 +147,21 @@ class Memo:
         for key in (self._claim_key, self._key):
             yield from run_operation(self._core, ops.delete(key), None)
 
-    def _hit(self, entry: Entry | None, tags: list[Entry | None]) -> Hit | None:
+    def _read(self) -> Flow[_Lookup]:
+        """Reads the result of this call's variant, and the tags."""
+        entry, *tags = yield from get_many(self._core, [self._key, *self._tag_keys], consistency="linearizable")
+        if entry is None or len(entry.value) < _HEAD.size or entry.value.startswith(self._variant):
+            return _Lookup(self._key, entry, tags, 0)
+        key = b"%b:%b" % (self._key, self._variant.hex().encode())
+        other = yield from run_operation(self._core, ops.get(key), None, "linearizable")
+        return _Lookup(key, other, tags, entry.create_revision)
+
+    def _hit(self, found: _Lookup) -> Hit | None:
+        entry = found.entry
         if entry is None or len(entry.value) < _HEAD.size:
             return None
-        seal, stale_seconds, is_none = _HEAD.unpack_from(entry.value)
-        if seal != self._seal([b"" if tag is None else tag.value for tag in tags]):
+        _, seal, stale_seconds, is_none = _HEAD.unpack_from(entry.value)
+        if seal != self._seal(found, [b"" if tag is None else tag.value for tag in found.tags]):
             return None
         try:
             value = None if is_none else self._policy.codec.decode(entry.value[_HEAD.size :])
@@ -142,16 +169,16 @@ class Memo:
             return None
         return Hit(value, fresh=entry.ttl > stale_seconds)
 
-    def _try_claim(self, entry: Entry | None) -> Flow[bool]:
-        """Fails if another caller computes, or has replaced `entry` since."""
+    def _try_claim(self, found: _Lookup) -> Flow[bool]:
+        """Fails if another caller computes, or has stored a result since the lookup."""
         held = yield from run_operation(self._core, ops.get(self._claim_key), None, "linearizable")
         if held is not None and held.ttl > OVERDUE_SECONDS:
             self._turns.add(held.revision)
             return False
-        seal = self._seal((yield from self._tag_tokens()))
+        seal = self._seal(found, (yield from self._tag_tokens()))
         token = os.urandom(TOKEN_BYTES) if held is None else held.value
         unchanged = [
-            when.revision(self._key) == (0 if entry is None else entry.revision),
+            when.revision(found.key) == (0 if found.entry is None else found.entry.revision),
             when.revision(self._claim_key) == (0 if held is None else held.revision),
         ]
         put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS)
@@ -160,7 +187,7 @@ class Memo:
         taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
         self._undo = ops.delete(self._claim_key, if_revision=taken.revision) if taken else None
         if taken:
-            self._claim = Claim(token, seal)
+            self._claim = Claim(found.key, token, seal)
         return taken.succeeded
 
     def _tag_tokens(self) -> Flow[list[bytes]]:
@@ -176,5 +203,6 @@ class Memo:
             tokens.append(token if found is None else found.value)
         return tokens
 
-    def _seal(self, tokens: list[bytes]) -> bytes:
-        return hashlib.sha256(b"\0".join([_FORMAT, self._policy.codec.name.encode(), *tokens])).digest()[:16]
+    def _seal(self, found: _Lookup, tokens: list[bytes]) -> bytes:
+        parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
+        return hashlib.sha256(b"\0".join(parts)).digest()[:16]

@@ -13,6 +13,7 @@ import pytest
 
 from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs
 from raftcache.client import memo
+from raftcache.client.cache_keys import custom_key
 from raftcache.client.steps import Flow, Pause
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.support.cluster import Cluster
@@ -67,7 +68,7 @@ def test_an_invalidation_beats_the_computation_that_it_overtakes(client: Client,
         else:
             load.invalidate(7)
 
-    @cached(client, ttl=HOUR, stale_ttl=HOUR, tags=["row:{number}"])
+    @cached(client, ttl=HOUR, stale_ttl=HOUR, key="row:{number}", tags=["row:{number}"])
     def load(number: int) -> str:
         value = row[0]
         if value == "old":
@@ -106,7 +107,7 @@ def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
 
     def slow() -> str:
         client.touch(CLAIM, memo.OVERDUE_SECONDS - 1)
-        assert client._here().run(memo.Memo(client._here().core, policy, "k", []).look()) is None
+        assert client._here().run(memo.Memo(client._here().core, policy, custom_key("k", {}), []).look()) is None
         return "first"
 
     assert ["first", "first"] == [call(client, slow), call(client, lambda: "unused")]
@@ -144,7 +145,7 @@ def test_jitter_spreads_expiry_below_the_ttl(client: Client) -> None:
 
 
 def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> None:
-    """Defaults, keywords and the order of a dict do not count; types do. Long ones and braces do no harm."""
+    """Defaults and keywords do not count; types do. Long ones and braces do no harm."""
     runs = iter(range(100))
 
     @cached(client, ttl=HOUR, fail_open=False)
@@ -152,7 +153,7 @@ def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> N
         return next(runs)
 
     assert [0, 0, 0, 1, 2] == [run(1), run(1, 2), run(b=2, a=1), run("1"), run(True)]
-    assert [3, 3, 4, 5] == [run({1: 2, 3: {4}}), run({3: {4}, 1: 2}), run("}" * 999), run("}" * 998)]
+    assert [3, 3, 4, 5] == [run({1: 2, 3: {0, 8}}), run({1: 2, 3: {8, 0}}), run("}" * 999), run("}" * 998)]
     with pytest.raises(TypeError, match="give `key`"):
         run(object())
 
