@@ -12,6 +12,8 @@ Rules of this file:
   tokens as they were before the computation;
 - the seal of another variant also covers the revision that created `{cached:KEY}`, so deleting that key invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
+- a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never evicted, and `lfu`
+  would otherwise take these keys first, because they were used only once;
 - whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
   `compute_timeout` would never be cached;
 - ages are read from remaining TTLs: the clocks of clients are never compared.
@@ -26,9 +28,10 @@ from typing import Any
 
 from raftcache.client import ops, when
 from raftcache.client.cache_keys import CallKey
-from raftcache.client.calls import get_many
+from raftcache.client.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.codecs import Codec
 from raftcache.client.course import Core
+from raftcache.client.expiry import SECONDS_MAX
 from raftcache.client.flows import run_operation
 from raftcache.client.keys import shortened, tag_key
 from raftcache.client.results import Entry
@@ -103,8 +106,10 @@ class Memo:
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag) for tag in tags})
         self._claim: Claim | None = None
-        self._undo: ops.Operation[Any] | None = None
-        """Removes the claim that this caller has, or may have."""
+        self._claim_lease = 0
+        """The lease under which this caller has, or may have, written the claim; 0: none."""
+        self._leased_tags: list[tuple[int, ops.Operation[Any]]] = []
+        """For each token that this caller may have created: its lease, and the operation that detaches it from the lease."""
         self._turns: set[int] = set()
         """Revisions of the claims that it has waited for."""
 
@@ -134,13 +139,15 @@ class Memo:
         put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from run_operation(self._core, store, None)
-        self._undo = None
 
     def release(self) -> Flow[None]:
-        """Lets the next caller compute, if nothing was stored. Where that fails, the claim becomes overdue by itself."""
-        if self._undo is not None:
-            with suppress(RaftCacheError):
-                yield from run_operation(self._core, self._undo, None)
+        """Ends this caller's leases, which lets the next caller compute. Where that fails, the claim becomes overdue by itself."""
+        with suppress(RaftCacheError):
+            if self._claim_lease:
+                yield from revoke_lease(self._core, self._claim_lease)
+            for lease, detach in self._leased_tags:
+                yield from run_operation(self._core, detach, None)
+                yield from revoke_lease(self._core, lease)
 
     def invalidate(self) -> Flow[None]:
         """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
@@ -175,33 +182,42 @@ class Memo:
         if held is not None and held.ttl > OVERDUE_SECONDS:
             self._turns.add(held.revision)
             return False
-        seal = self._seal(found, (yield from self._tag_tokens()))
         token = os.urandom(TOKEN_BYTES) if held is None else held.value
         unchanged = [
             when.revision(found.key) == (0 if found.entry is None else found.entry.revision),
             when.revision(self._claim_key) == (0 if held is None else held.revision),
         ]
-        put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS)
-        # A caller that is cancelled now never hears whether it has the claim.
-        self._undo = ops.txn([when.value(self._claim_key) == token], [ops.delete(self._claim_key)])
+        self._claim_lease = self._claim_lease or (yield from self._grant_lease(self._claim_key))
+        put = ops.put(
+            self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=self._claim_lease
+        )
         taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
-        self._undo = ops.delete(self._claim_key, if_revision=taken.revision) if taken else None
         if taken:
-            self._claim = Claim(found.key, token, seal)
+            self._claim = Claim(found.key, token, self._seal(found, (yield from self._tag_tokens(found.tags))))
         return taken.succeeded
 
-    def _tag_tokens(self) -> Flow[list[bytes]]:
-        """Creates those that are absent, and lets all outlive the result."""
+    def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
+        """Returns the token of each tag, given its entry as last read. Creates those that are absent, and lets all outlive the result."""
         policy, tokens = self._policy, []
         needed = policy.compute_timeout + max(policy.ttl, policy.negative_ttl) + policy.stale_ttl
         ttl = needed + OVERDUE_SECONDS
-        for key in self._tag_keys:
-            token = os.urandom(TOKEN_BYTES)
-            found = (yield from run_operation(self._core, ops.cas(key, None, token, ttl=ttl), None)).current
-            if found is not None and found.ttl < needed:
+        for key, entry in zip(self._tag_keys, entries, strict=True):
+            token, current = os.urandom(TOKEN_BYTES), entry
+            if current is None:
+                lease = yield from self._grant_lease(key)
+                self._leased_tags.append((lease, ops.cas(key, token, token, ttl=ttl)))
+                current = (
+                    yield from run_operation(self._core, ops.cas(key, None, token, ttl=ttl, lease=lease), None)
+                ).current
+            if current is not None and current.ttl < needed:
                 yield from run_operation(self._core, ops.touch(key, ttl), None)
-            tokens.append(token if found is None else found.value)
+            tokens.append(token if current is None else current.value)
         return tokens
+
+    def _grant_lease(self, key: bytes) -> Flow[int]:
+        """Grants a lease for `key` that outlasts the longest wait for other callers and an overdue computation after it."""
+        ttl = (TURNS_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
+        return grant_lease(self._core, key, min(ttl, SECONDS_MAX))
 
     def _seal(self, found: _Lookup, tokens: list[bytes]) -> bytes:
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]

@@ -2,6 +2,9 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -11,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs
+from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs, ops
 from raftcache.client import memo
 from raftcache.client.cache_keys import custom_key
 from raftcache.client.steps import Flow, Pause
@@ -308,3 +311,26 @@ def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, 
     with suppress(ZeroDivisionError):
         call(client, overtaken)
     assert (None, b"of the next caller") == (client.get(RESULT), client.get(CLAIM).value)
+
+
+def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: Cluster) -> None:
+    """The claim and a new tag outlast the keys that are written after them, and afterwards no lease is left."""
+    words = ["namespace", "create", "full", "--max-keys=400", "--evict=lfu", f"--endpoints={cluster.endpoints}"]
+    subprocess.check_output([sys.executable, "-m", "raftcache.cli", *words, "--timeout=60s"])
+    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, namespace="full") as rc:
+        popular, leases = [f"popular:{number}" for number in range(400)], []
+        for _ in range(3):
+            rc.batch([ops.put(key, b"") for key in popular])
+
+        def slow() -> str:
+            # Each of these lies in the shard of the claim or of the tag, and is as rarely used.
+            rivals = ["{cached:k}rival", "{cached-tag:t}rival"]
+            rc.batch([ops.put(key, b"") for key in rivals])
+            while any(rc.count(prefix=key) for key in rivals):
+                rc.batch([ops.put(uuid.uuid4().hex, b"") for _ in range(40)])
+            leases.extend(entry.lease for entry in rc.scan(prefix="{cached:k}:"))
+            leases.extend(entry.lease for entry in rc.scan(prefix="cached-tag:"))
+            return "computed"
+
+        assert ["computed"] * 2 == [call(rc, slow, tags=["t"]), call(rc, lambda: "again", tags=["t"])]
+        assert ([None, None], 0) == ([rc.lease_info(lease) for lease in leases], rc.get("cached-tag:t").lease)
