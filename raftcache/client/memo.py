@@ -16,12 +16,14 @@ Rules of this file:
   would otherwise take these keys first, because they were used only once;
 - whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
   `compute_timeout` would never be cached;
+- a call made by the computation of the same key, also from a task that this has started, does not wait for its own claim;
 - ages are read from remaining TTLs: the clocks of clients are never compared.
 """
 
 import hashlib
 import os
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from struct import Struct
 from typing import Any
@@ -52,6 +54,8 @@ _HEAD = Struct(">16s16sd?")
 """Variant; seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
 _FORMAT = b"raftcache memo 2"
 """Goes into the seal, so results of another format are misses."""
+_CLAIMANTS: ContextVar[tuple["Memo", ...]] = ContextVar("raftcache_claimants", default=())
+"""The calls that have taken a claim in this context, or in the one that it was copied from. Some may have ended since."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,6 +119,8 @@ class Memo:
 
     def look(self) -> Flow[Hit | None]:
         """The result, after waiting for another caller if need be. None: this caller is to compute it."""
+        if any(outer._claims_key_of(self) for outer in _CLAIMANTS.get()):
+            return None
         clock, pause = self._core.clock, POLL_SECONDS_MIN
         give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
         while True:
@@ -142,6 +148,7 @@ class Memo:
 
     def release(self) -> Flow[None]:
         """Ends this caller's leases, which lets the next caller compute. Where that fails, the claim becomes overdue by itself."""
+        self._claim = None
         with suppress(RaftCacheError):
             if self._claim_lease:
                 yield from revoke_lease(self._core, self._claim_lease)
@@ -153,6 +160,14 @@ class Memo:
         """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
         for key in (self._claim_key, self._key):
             yield from run_operation(self._core, ops.delete(key), None)
+
+    def _claims_key_of(self, other: "Memo") -> bool:
+        """Whether this call has the claim that `other` would wait for."""
+        return (
+            bool(self._claim)
+            and self._key == other._key
+            and self._core.options.namespace == other._core.options.namespace
+        )
 
     def _read(self) -> Flow[_Lookup]:
         """Reads the result of this call's variant, and the tags."""
@@ -194,6 +209,7 @@ class Memo:
         taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
         if taken:
             self._claim = Claim(found.key, token, self._seal(found, (yield from self._tag_tokens(found.tags))))
+            _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
         return taken.succeeded
 
     def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:

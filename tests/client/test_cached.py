@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from threading import Event, get_ident
 from typing import Any
@@ -36,8 +37,8 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 
 def call(client: Client, function: Callable[[], Any], **options: Any) -> Any:
-    """One caller of the key `k`, who would compute it with `function`."""
-    return cached(client, **{"ttl": HOUR, "key": "k", "fail_open": False, **options})(function)()
+    """One caller of the key `k`, who would compute it with `function`. Its new context makes it a stranger to outer calls."""
+    return Context().run(cached(client, **{"ttl": HOUR, "key": "k", "fail_open": False, **options})(function))
 
 
 def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +111,8 @@ def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
 
     def slow() -> str:
         client.touch(CLAIM, memo.OVERDUE_SECONDS - 1)
-        assert client._here().run(memo.Memo(client._here().core, policy, custom_key("k", {}), []).look()) is None
+        other = memo.Memo(client._here().core, policy, custom_key("k", {}), [])
+        assert Context().run(client._here().run, other.look()) is None
         return "first"
 
     assert ["first", "first"] == [call(client, slow), call(client, lambda: "unused")]
@@ -334,3 +336,40 @@ def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: C
 
         assert ["computed"] * 2 == [call(rc, slow, tags=["t"]), call(rc, lambda: "again", tags=["t"])]
         assert ([None, None], 0) == ([rc.lease_info(lease) for lease in leases], rc.get("cached-tag:t").lease)
+
+
+def test_a_function_that_calls_itself_does_not_wait(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It tries again with the same arguments, by way of another cached function, and the outer call stores the result."""
+    monkeypatch.setattr(memo, "Pause", lambda _: pytest.fail("it waits for itself"))
+    attempts = iter(range(100))
+
+    @cached(client, ttl=HOUR, key="k")
+    def fetch() -> int:
+        return next(attempts) or retry()
+
+    retry = cached(client, ttl=HOUR, key="retry")(lambda: fetch())
+    assert [1, 1, 1] == [fetch(), fetch(), retry()]
+
+
+async def test_a_task_that_a_computation_starts_does_not_wait_for_it(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A task that outlives the computation uses the cache like any other."""
+    monkeypatch.setattr(memo, "Pause", lambda _: pytest.fail("it waits for itself"))
+    attempts, stored, later = iter(range(100)), asyncio.Event(), []
+    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, asyncio.TaskGroup() as group:
+
+        async def fetch_later() -> int:
+            await stored.wait()
+            return await fetch()
+
+        @cached(rc, ttl=HOUR, key="k")
+        async def fetch() -> int:
+            if attempt := next(attempts):
+                return attempt
+            later.append(group.create_task(fetch_later()))
+            return await group.create_task(fetch())
+
+        assert 1 == await fetch()
+        stored.set()
+        assert 1 == await later[0]
