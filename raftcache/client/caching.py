@@ -9,6 +9,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast
 from raftcache.client import codecs
 from raftcache.client.async_client import AsyncClient
 from raftcache.client.cache_keys import CallKey, Template, custom_key, spell
+from raftcache.client.circuit_breaker import CircuitOpen
 from raftcache.client.codecs import Codec
 from raftcache.client.course import Core
 from raftcache.client.expiry import Duration, milliseconds
@@ -58,7 +59,8 @@ def cached(
     - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the function's
       name with all arguments. `function.invalidate(...)` drops one result, `client.invalidate_tag` all with a tag.
     - `compute_timeout`: after so long another caller computes too. Nobody waits longer than twice this.
-    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise.
+    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a timeout,
+      calls do not wait for the cluster until it answers a probe: they call the function, or raise `DeadlineExceeded`, at once.
 
     Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
     """
@@ -192,7 +194,9 @@ class _FunctionCache:
         except RaftCacheError as error:
             if not self._fail_open:
                 raise
-            _LOG.warning("%s runs without its cache: %s", self._name, error)
+            # The timeout that opened the circuit was logged. A line for every call would flood the log.
+            if not isinstance(error, CircuitOpen):
+                _LOG.warning("%s runs without its cache: %s", self._name, error)
             return None
 
 

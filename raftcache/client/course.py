@@ -14,6 +14,7 @@ Rules of this file:
 from enum import Enum, auto
 from random import Random
 
+from raftcache.client.circuit_breaker import CircuitBreaker
 from raftcache.client.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.failure import CallFailure
 from raftcache.client.options import Options
@@ -49,7 +50,7 @@ ADVICE_SECONDS_MAX = 1.0
 class Core:
     """What all calls of one client in one process share."""
 
-    __slots__ = ("clock", "closed", "options", "random", "routes", "sessions")
+    __slots__ = ("breaker", "clock", "closed", "options", "random", "routes", "sessions")
 
     def __init__(self, options: Options, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
@@ -58,6 +59,8 @@ class Core:
         self.clock = clock
         self.random = random
         self.routes = ClientRoutes(options.endpoints, direct=options.routing == "direct", random=random)
+        self.breaker = CircuitBreaker(clock)
+        """Lets `@cached` functions fail fast during an outage. Other calls ignore it."""
         self.closed = False
 
 

@@ -17,22 +17,25 @@ Rules of this file:
 - whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
   `compute_timeout` would never be cached;
 - a call made by the computation of the same key, also from a task that this has started, does not wait for its own claim;
+- all requests but those of an invalidation go through the client's `CircuitBreaker`;
 - ages are read from remaining TTLs: the clocks of clients are never compared.
 """
 
 import hashlib
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from struct import Struct
-from typing import Any
+from typing import Any, TypeVar
 
 from raftcache.client import ops, when
 from raftcache.client.cache_keys import CallKey
 from raftcache.client.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.codecs import Codec
 from raftcache.client.course import Core
+from raftcache.client.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.expiry import SECONDS_MAX
 from raftcache.client.flows import run_operation
 from raftcache.client.keys import shortened, tag_key
@@ -40,6 +43,9 @@ from raftcache.client.results import Entry
 from raftcache.client.steps import Flow, Pause
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError
+from raftcache.kv.slots import slot_of
+
+T = TypeVar("T")
 
 OVERDUE_SECONDS = 3600.0
 """How long a claim stays after it is overdue, for a late result."""
@@ -109,6 +115,7 @@ class Memo:
         self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag) for tag in tags})
+        self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: Claim | None = None
         self._claim_lease = 0
         """The lease under which this caller has, or may have, written the claim; 0: none."""
@@ -118,9 +125,13 @@ class Memo:
         """Revisions of the claims that it has waited for."""
 
     def look(self) -> Flow[Hit | None]:
-        """The result, after waiting for another caller if need be. None: this caller is to compute it."""
+        """The result, after waiting for another caller if need be. None: this caller is to compute it.
+
+        Raises: `CircuitOpen` during an outage.
+        """
         if any(outer._claims_key_of(self) for outer in _CLAIMANTS.get()):
             return None
+        self._core.breaker.admit(self._shards())
         clock, pause = self._core.clock, POLL_SECONDS_MIN
         give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
         while True:
@@ -144,17 +155,17 @@ class Memo:
         value = _HEAD.pack(self._variant, claim.seal, policy.stale_ttl, data is None) + (data or b"")
         put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
-        yield from run_operation(self._core, store, None)
+        yield from self._run(store)
 
     def release(self) -> Flow[None]:
         """Ends this caller's leases, which lets the next caller compute. Where that fails, the claim becomes overdue by itself."""
         self._claim = None
         with suppress(RaftCacheError):
             if self._claim_lease:
-                yield from revoke_lease(self._core, self._claim_lease)
+                yield from self._send(revoke_lease, self._claim_lease)
             for lease, detach in self._leased_tags:
-                yield from run_operation(self._core, detach, None)
-                yield from revoke_lease(self._core, lease)
+                yield from self._run(detach)
+                yield from self._send(revoke_lease, lease)
 
     def invalidate(self) -> Flow[None]:
         """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
@@ -171,11 +182,12 @@ class Memo:
 
     def _read(self) -> Flow[_Lookup]:
         """Reads the result of this call's variant, and the tags."""
-        entry, *tags = yield from get_many(self._core, [self._key, *self._tag_keys], consistency="linearizable")
+        entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
+        self._core.breaker.on_answer(self._shards())
         if entry is None or len(entry.value) < _HEAD.size or entry.value.startswith(self._variant):
             return _Lookup(self._key, entry, tags, 0)
         key = b"%b:%b" % (self._key, self._variant.hex().encode())
-        other = yield from run_operation(self._core, ops.get(key), None, "linearizable")
+        other = yield from self._run(ops.get(key))
         return _Lookup(key, other, tags, entry.create_revision)
 
     def _hit(self, found: _Lookup) -> Hit | None:
@@ -193,7 +205,7 @@ class Memo:
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
         """Fails if another caller computes, or has stored a result since the lookup."""
-        held = yield from run_operation(self._core, ops.get(self._claim_key), None, "linearizable")
+        held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
             self._turns.add(held.revision)
             return False
@@ -206,7 +218,7 @@ class Memo:
         put = ops.put(
             self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=self._claim_lease
         )
-        taken = yield from run_operation(self._core, ops.txn(unchanged, [put]), None)
+        taken = yield from self._run(ops.txn(unchanged, [put]))
         if taken:
             self._claim = Claim(found.key, token, self._seal(found, (yield from self._tag_tokens(found.tags))))
             _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
@@ -222,18 +234,34 @@ class Memo:
             if current is None:
                 lease = yield from self._grant_lease(key)
                 self._leased_tags.append((lease, ops.cas(key, token, token, ttl=ttl)))
-                current = (
-                    yield from run_operation(self._core, ops.cas(key, None, token, ttl=ttl, lease=lease), None)
-                ).current
+                current = (yield from self._run(ops.cas(key, None, token, ttl=ttl, lease=lease))).current
             if current is not None and current.ttl < needed:
-                yield from run_operation(self._core, ops.touch(key, ttl), None)
+                yield from self._run(ops.touch(key, ttl))
             tokens.append(token if current is None else current.value)
         return tokens
 
     def _grant_lease(self, key: bytes) -> Flow[int]:
         """Grants a lease for `key` that outlasts the longest wait for other callers and an overdue computation after it."""
         ttl = (TURNS_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
-        return grant_lease(self._core, key, min(ttl, SECONDS_MAX))
+        return self._send(grant_lease, key, min(ttl, SECONDS_MAX))
+
+    def _run(self, operation: ops.Operation[T]) -> Flow[T]:
+        """Runs one operation by `_send`. A read is linearizable."""
+        return self._send(run_operation, operation, consistency="linearizable")
+
+    def _send(self, request: Callable[..., Flow[T]], *args: object, **options: object) -> Flow[T]:
+        """Makes a request with the timeout that the circuit breaker allows, and tells the breaker if it times out."""
+        breaker = self._core.breaker
+        timeout = breaker.timeout(self._shards(), self._core.options.timeout_of(None))
+        try:
+            return (yield from request(self._core, *args, timeout=timeout, **options))
+        except (DeadlineExceeded, AmbiguousResult) as error:
+            breaker.on_timeout(self._shards() if error.shard is None else [error.shard])
+            raise
+
+    def _shards(self) -> list[int]:
+        """Returns the shards of the result and of its tags, as far as the client knows them."""
+        return [self._core.routes.shard_of(slot) for slot in self._slots]
 
     def _seal(self, found: _Lookup, tokens: list[bytes]) -> bytes:
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]

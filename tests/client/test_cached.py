@@ -228,8 +228,8 @@ def after_requests(monkeypatch: pytest.MonkeyPatch, then: Callable[[str], object
     """Calls `then` with the kind of each single request, before its caller has the answer."""
     run_operation = memo.run_operation
 
-    def run(core: Any, operation: Any, *others: Any) -> Flow[Any]:
-        result = yield from run_operation(core, operation, *others)
+    def run(core: Any, operation: Any, *others: Any, **options: Any) -> Flow[Any]:
+        result = yield from run_operation(core, operation, *others, **options)
         then(type(operation.message).__name__)
         return result
 
@@ -315,6 +315,7 @@ def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, 
     assert (None, b"of the next caller") == (client.get(RESULT), client.get(CLAIM).value)
 
 
+@pytest.mark.slow
 def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: Cluster) -> None:
     """The claim and a new tag outlast the keys that are written after them, and afterwards no lease is left."""
     words = ["namespace", "create", "full", "--max-keys=400", "--evict=lfu", f"--endpoints={cluster.endpoints}"]
@@ -347,7 +348,7 @@ def test_a_function_that_calls_itself_does_not_wait(client: Client, monkeypatch:
     def fetch() -> int:
         return next(attempts) or retry()
 
-    retry = cached(client, ttl=HOUR, key="retry")(lambda: fetch())
+    retry = cached(client, ttl=HOUR, key="retry")(fetch)
     assert [1, 1, 1] == [fetch(), fetch(), retry()]
 
 
