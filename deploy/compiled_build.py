@@ -1,4 +1,4 @@
-"""The build hook that compiles the hot path with mypyc. hatchling calls it if `HATCH_BUILD_HOOK_ENABLE_CUSTOM=1` is set.
+"""The build hook that compiles the data path with mypyc. hatchling calls it if `HATCH_BUILD_HOOK_ENABLE_CUSTOM=1` is set.
 
 `make native` and the image set it. A plain `pip install .` does not: it needs no compiler, takes seconds, and gives the
 interpreted build.
@@ -59,7 +59,9 @@ def compile_files(files: list[Path]) -> None:
     # The strict checks are those of `make types`.
     checks = ["--config-file=", "--ignore-missing-imports"]
     names = [str(path) for path in files]
-    extensions = mypycify([*checks, *names], opt_level="2", debug_level="0", multi_file=True, target_dir="c")
+    # Level 1 builds faster and runs 3 to 5 % slower, so it is for development only.
+    level = os.environ.get("MYPYC_OPT_LEVEL", "2")
+    extensions = mypycify([*checks, *names], opt_level=level, debug_level="0", multi_file=True, target_dir="c")
     build = BuildExtensions(Distribution({"ext_modules": extensions}))
     build.build_lib, build.build_temp = ".", "objects"
     build.ensure_finalized()

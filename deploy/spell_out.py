@@ -23,13 +23,16 @@ def spell_out_files(paths: Sequence[Path]) -> None:
 
 
 def compiled_files(tree: Path) -> Iterator[Path]:
-    """The files that the build hook compiles."""
+    """The files that the build hook compiles. Raises `FileNotFoundError` if pyproject.toml names a module that does not exist."""
     project = tomllib.loads((tree / "pyproject.toml").read_text())
-    hook = project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]
-    for pattern in hook["include"]:
-        for path in sorted(tree.glob(pattern.removeprefix("/"))):
-            if not {path.name, f"/{path.relative_to(tree)}"} & set(hook["exclude"]):
-                yield path
+    for folder, names in project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["modules"].items():
+        for name in names:
+            paths = sorted(path for path in (tree / folder).glob(f"{name}.py") if path.name != "__init__.py")
+            if not paths:
+                raise FileNotFoundError(
+                    f"pyproject.toml lists {folder}/{name}.py as compiled, and there is no such file"
+                )
+            yield from paths
 
 
 def fieldless_classes(paths: Iterable[Path]) -> frozenset[str]:
