@@ -19,10 +19,13 @@ from faults.nemeses import NEMESES
 from faults.processes import PACKAGE_ROOT
 from faults.runner import CHAOS, FRONTS, NONE
 from faults.workloads import WORKLOADS
+from raftcache.version import BUILD
 
 
 def main() -> int:
     arguments = _arguments()
+    if getattr(arguments, "bug", "") and BUILD == "compiled":
+        sys.exit("a deliberate bug replaces methods, which compiled code ignores: leave NATIVE=1 out")
     namespace.enter()
     namespace.inside()
     if arguments.command == "doctor":

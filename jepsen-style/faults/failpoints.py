@@ -4,10 +4,12 @@ The node knows nothing of this. The launcher wraps the named methods before the 
 costs a dictionary look-up.
 
 A point is armed with a number of passes to let go by first, so that a seed reaches the fifth write as well as the first.
+
+Compiled code does not see a wrapper. On the compiled build the points in compiled modules are therefore left out, and reported so.
 """
 
 import functools
-import importlib
+import importlib.util
 import os
 import signal
 import threading
@@ -35,7 +37,7 @@ def _around(name: str, module: str, owner: str, method: str) -> dict[str, Point]
     }
 
 
-POINTS: Mapping[str, Point] = {
+ALL_POINTS: Mapping[str, Point] = {
     # The log.
     **_around("wal-write", "raftcache.storage.wal", "Wal", "write"),
     **_around("wal-sync", "raftcache.storage.wal", "Wal", "sync"),
@@ -54,6 +56,8 @@ POINTS: Mapping[str, Point] = {
     # Promises and replies.
     "before-promises": Point("raftcache.node.engine", "Engine", "_persisted", after=False),
     "after-promises": Point("raftcache.node.engine", "Engine", "_persisted", after=True),
+    # A step of a change of members, or another change of the directory.
+    **_around("configuration-record", "raftcache.node.shared_document", "SharedDocument", "update"),
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state", "StateStore", "begin_checkpoint"),
     **_around("checkpoint-seal", "raftcache.storage.checkpoints", "Draft", "seal"),
@@ -68,10 +72,18 @@ POINTS: Mapping[str, Point] = {
     "after-state-open": Point("raftcache.storage.state", "StateStore", "open", after=True),
 }
 
+
+def _is_compiled(module: str) -> bool:
+    spec = importlib.util.find_spec(module)
+    return spec is not None and str(spec.origin).endswith(".so")
+
+
+POINTS: Mapping[str, Point] = {name: point for name, point in ALL_POINTS.items() if not _is_compiled(point.module)}
+"""The points at which a node of this build can be made to die."""
 SNAPSHOT_POINTS = tuple(name for name in POINTS if "snapshot" in name or name == "after-log-restart")
 """Those that a replica passes only while it is filled by a snapshot, or sends one."""
 MEMBERSHIP_POINTS = tuple(name for name in POINTS if "configuration" in name)
-START_POINTS = ("after-recovery", "after-state-open", "before-hard-state", "after-hard-state", "after-rename")
+START_POINTS = tuple(name for name in POINTS if name.endswith(("recovery", "state-open", "hard-state", "rename")))
 """Those that every start passes."""
 ORDINARY_POINTS = tuple(
     name for name in POINTS if name not in SNAPSHOT_POINTS and name not in MEMBERSHIP_POINTS and "recovery" not in name

@@ -3,12 +3,14 @@
     harness ──── socket pair, a line of JSON each way ────► thread in the node's process ──► failpoints, disk, clock, loop
 
 The node's own code is unchanged; before it starts, this wraps the few functions on which a fault acts:
-- `PeerNetwork`: which address is dialed for which (so that each directed link has its own proxy);
-- `SystemClock.wall_ms`: an offset;
+- `dialing.connected_socket`: which address is dialed for which (so that each directed link has its own proxy);
+- `time.time_ns`: an offset of the wall clock;
 - `OsFile.fdatasync`: a delay;
 - the log: repeated events are all written, because they are counted;
 - the failpoints (`failpoints.py`);
 - with `--bug NAME`, one of the deliberate bugs of `tests/simulation/zoo.py`, to see that the suite notices.
+
+All of these but some failpoints and the bugs are outside the compiled modules, so they act on the compiled build too.
 
 When the harness ends, the socket does, and the node ends with it: no process is left behind.
 """
@@ -24,15 +26,16 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from faults.failpoints import Failpoints
+from raftcache import dialing
 from raftcache.telemetry import logging
 from tests.support.releases import become_next_release
 
 if TYPE_CHECKING:
-    from raftcache.node.engine import Engine
+    from raftcache.node.host import Host
 
 ZOO = "tests.simulation.zoo"
 """Has `infect(name)`: from then on this process has the bug."""
@@ -50,40 +53,29 @@ class Handles:
         self.clock_offset_ms = 0
         self.sync_delay_s = 0.0
         self.ballast: list[bytes] = []
-        self.engine: Engine | None = None
+        self.host: Host | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
 
     def install(self) -> None:
         """Wraps what the faults act on."""
         self.failpoints.install()
-        self._install_routes()
         self._install_clock()
         self._install_disk()
-        self._install_engine()
+        self._install_host()
         logging.REPEATS_MAX = sys.maxsize
 
-    def route(self, address: Address | None) -> Address | None:
-        return None if address is None else self.routes.get(address, address)
+    def install_routes(self) -> None:
+        """Makes the node dial its peers through their proxies."""
+        connect = dialing.connected_socket
 
-    def _install_routes(self) -> None:
-        from raftcache.transport.peers import PeerNetwork
+        async def routed(loop: asyncio.AbstractEventLoop, host: str, port: int, **options: Any) -> socket.socket:
+            return await connect(loop, *self.routes.get((host, port), (host, port)), **options)
 
-        make, request = PeerNetwork.__init__, PeerNetwork.request_address
-
-        def made(network: PeerNetwork, *args: Any, address_of: Callable[[Any], Address | None], **rest: Any) -> None:
-            make(network, *args, address_of=lambda node: self.route(address_of(node)), **rest)
-
-        def request_address(network: PeerNetwork, address: Address, *args: Any, **rest: Any) -> None:
-            request(network, self.routes.get(address, address), *args, **rest)
-
-        _replace(PeerNetwork, "__init__", made)
-        _replace(PeerNetwork, "request_address", request_address)
+        _replace(dialing, "connected_socket", routed)
 
     def _install_clock(self) -> None:
-        from raftcache.clock import SystemClock
-
-        wall_ms = SystemClock.wall_ms
-        _replace(SystemClock, "wall_ms", lambda clock: wall_ms(clock) + self.clock_offset_ms)
+        time_ns = time.time_ns
+        _replace(time, "time_ns", lambda: time_ns() + self.clock_offset_ms * 1_000_000)
 
     def _install_disk(self) -> None:
         from raftcache.storage.disk import OsFile
@@ -97,16 +89,16 @@ class Handles:
 
         _replace(OsFile, "fdatasync", slow_fdatasync)
 
-    def _install_engine(self) -> None:
-        from raftcache.node.engine import Engine
+    def _install_host(self) -> None:
+        from raftcache.node.host import Host
 
-        start = Engine.start
+        make = Host.__init__
 
-        def noticed_start(engine: Engine) -> Iterator[None]:
-            self.engine, self.loop = engine, asyncio.get_running_loop()
-            return start(engine)
+        def made(host: Host, *args: Any, **options: Any) -> None:
+            make(host, *args, **options)
+            self.host, self.loop = host, asyncio.get_running_loop()
 
-        _replace(Engine, "start", noticed_start)
+        _replace(Host, "__init__", made)
 
     # --- What the harness asks ----------------------------------------------------------------------------------------
 
@@ -153,7 +145,8 @@ class Handles:
 
     def _states(self) -> list[dict[str, Any]]:
         """Each replica's state as it is between two turns of the loop."""
-        assert self.engine is not None
+        if self.host is None or self.host.engine is None:
+            return []
         return [
             {
                 "shard": replica.shard,
@@ -165,7 +158,7 @@ class Handles:
                 "records": replica.machine.record_count,
                 "hash": f"{replica.machine.state_hash:032x}",
             }
-            for replica in self.engine.replicas.values()
+            for replica in self.host.engine.replicas.values()
             if replica.machine is not None and not replica.stopped
         ]
 
@@ -184,7 +177,7 @@ class Handles:
         os._exit(1)
 
 
-def _replace(owner: type, name: str, function: Callable[..., Any]) -> None:
+def _replace(owner: object, name: str, function: Callable[..., Any]) -> None:
     setattr(owner, name, function)
 
 
@@ -213,6 +206,7 @@ def main() -> None:
     for each in arguments.arm:
         name, _, passes = each.partition(":")
         handles.failpoints.arm(name, int(passes or 0))
+    handles.install_routes()  # Before anything imports the transport, which takes the function by its name.
     if arguments.bug:
         importlib.import_module(ZOO).infect(arguments.bug)
     handles.install()

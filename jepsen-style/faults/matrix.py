@@ -14,11 +14,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from faults import doctor
+from faults.failpoints import ALL_POINTS, POINTS
 from faults.nemeses import NEMESES
 from faults.report.facts import RunFacts
 from faults.report.overview import Line, line_of, write_overview
 from faults.runner import CHAOS, NONE, Plan, outcome, run
 from faults.workloads import WORKLOADS
+from raftcache.version import BUILD
 
 OVERHEAD_SECONDS = 11.0
 """Of a run, apart from its faults: start 4, healing and final reads 5, judging and report 2."""
@@ -146,6 +148,9 @@ class Tally:
             + ", ".join(f"{self.kinds[kind]} {kind}" for kind in ("ok", "violation", "unknown")),
             counts,
         ]
+        lines.append(f"the nodes ran the {BUILD} build")
+        if left_out := [name for name in ALL_POINTS if name not in POINTS]:
+            lines.append(f"failpoints in compiled code, not tried: {', '.join(left_out)}")
         lines += [f"skipped, not passed: {name}: {why}" for name, why in skipped.items()]
         if unreached:
             lines.append(f"not reached in this time, not passed: {', '.join(unreached)}")
@@ -157,6 +162,7 @@ class Tally:
             "nodes": request.nodes,
             "front": request.front or "drawn",
             "bug": request.bug,
+            "build": BUILD,
             "runs": dict(self.kinds),
             "counts": dict(self.counts),
             "workloads": dict(self.workloads),

@@ -159,6 +159,8 @@ class Run:
         nemesis = NEMESES.get(self.plan.nemesis)
         try:
             await cluster.start()
+            if not any(link.pairs for link in cluster.network.between()) and len(cluster.nodes) > 1:
+                raise RuntimeError("the nodes reach each other past the proxies, so no fault of the network would act")
             await cluster.set("read-leases", self.read_leases)
             # Nemeses that must run alone place replicas and leaders themselves.
             if nemesis is None or nemesis.chaos:

@@ -17,7 +17,7 @@ from faults.workloads import WORKLOADS
 
 def test_every_failpoint_is_a_method_of_the_node() -> None:
     """A renamed method must not turn a failpoint into nothing."""
-    for name, point in failpoints.POINTS.items():
+    for name, point in failpoints.ALL_POINTS.items():
         owner = getattr(importlib.import_module(point.module), point.owner)
         assert callable(vars(owner).get(point.method)), f"{name}: {point.owner} has no {point.method}"
 

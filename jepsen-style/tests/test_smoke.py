@@ -37,6 +37,7 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
     assert all(expectation(op) for op in facts.history if op.op == "txn"), "or unknown transfers fit anywhere"
 
 
+@pytest.mark.interpreted
 def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
     """The suite is no suite if it passes nodes with a bug."""
     plan = Plan("counter", "lost-replies", SEED, SECONDS, tmp_path / "run", bug="no_dedup")
@@ -49,7 +50,11 @@ def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("nemesis", "bug", "kind"),
-    [("kill-leader", "", "ok"), ("flaky-links", "", "ok"), ("flaky-links", "no_dedup", "violation")],
+    [
+        ("kill-leader", "", "ok"),
+        ("flaky-links", "", "ok"),
+        pytest.param("flaky-links", "no_dedup", "violation", marks=pytest.mark.interpreted),
+    ],
 )
 def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: str, kind: str) -> None:
     """They never retry, so what the bug doubles are the retries of the front."""
