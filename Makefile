@@ -20,18 +20,19 @@ STAMP := $(VENV)/.installed
 PYTEST_ARGS ?=
 EXAMPLES_NODE := $(patsubst %/package.json,%/node_modules/.installed,$(wildcard examples/*/package.json))
 
-.PHONY: help setup versions upgrade newest other-python native native-tree wheels test test-long conformance redis-suites check lint format types contracts proto proto-drift docs demo bench bench-sizes soak sim zoo mutants jepsen jepsen-doctor flips power-cuts fuzz clean
+.PHONY: help setup versions upgrade newest other-python native native-tree wheels test test-native test-long conformance redis-suites check lint format types contracts proto proto-drift docs demo bench bench-sizes soak sim zoo mutants jepsen jepsen-doctor flips power-cuts fuzz clean
 
 help:
 	@echo "make setup        create $(VENV) and install what the project needs"
-	@echo "make test         run the tests (sets up first)"
-	@echo "make test-long    the tests that take too long for that"
+	@echo "make test         the quick tests, which touch every feature: five minutes at most (sets up first)"
+	@echo "make test-native  all tests but the long ones, and a short fault run, on the compiled build"
+	@echo "make test-long    the tests that take too long for CI"
 	@echo "make newest       the same with the newest versions allowed; make upgrade moves the lock to them"
 	@echo "make other-python the tests without processes on a second supported Python"
-	@echo "make native       compile the hot path (a wheel in dist/); make wheels does it for every supported Python"
+	@echo "make native       compile the data path (a wheel in dist/); make wheels does it for every supported Python"
 	@echo "make conformance  the tests of the fronts by clients of several makes, a part of make test"
 	@echo "make redis-suites the tests that Redis' clients ship, against three nodes (KILL=1: while leaders are killed)"
-	@echo "make check        lint, types, contracts, generated code, then the tests: what CI runs"
+	@echo "make check        what CI runs: lint, types, contracts, generated code, make test, and the rest of the tests"
 	@echo "make lint         ruff check, ruff format --check"
 	@echo "make format       let ruff fix and format what it can"
 	@echo "make types        mypy --strict"
@@ -121,9 +122,10 @@ upgrade: $(UV)
 
 # --- The compiled build -------------------------------------------------------------------------------------------
 
-# make native                         a wheel for this machine's Python, in dist/, tested: a few minutes
-# make wheels                         one for each supported Python of this machine
-# make sim NATIVE=1                   runs it compiled; so does demo. NATIVE=0 runs bench, bench-sizes or soak interpreted
+# make native                         a wheel for this machine's Python, in dist/: a few minutes (MYPYC_OPT_LEVEL=1: a quarter less)
+# make test-native                    the tests, run against that wheel
+# make wheels                         a tested wheel for each supported Python of this machine
+# make sim NATIVE=1                   runs it compiled; so do demo and jepsen. NATIVE=0 runs bench, bench-sizes or soak interpreted
 #
 # What is tested is what is shipped: the wheel, unpacked in a copy of the tree. What the simulator runs of it (all but sockets, front
 # and gateway) is compared with the interpreted code: the same seeds must give the same trace hashes, event by event.
@@ -132,7 +134,7 @@ RUN_NATIVE = $(filter-out 0,$(NATIVE))
 NATIVE_TREE := build/native$(VENV:.venv%=%)
 TREE = $(if $(RUN_NATIVE),$(NATIVE_TREE),.)
 RUN = cd $(TREE) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python
-COPY_TREE := git ls-files -z | xargs -0 cp -pu --parents -t $(NATIVE_TREE)
+COPY_TREE := git ls-files -z --cached --others --exclude-standard | grep -zvxFf <(git ls-files --deleted) | xargs -0 cp -pu --parents -t $(NATIVE_TREE)
 NATIVE_SEEDS := --hashes 12 --first 20260101
 
 native: $(NATIVE_TREE)/.built
@@ -145,19 +147,12 @@ native-tree: setup
 $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.py raftcache/*/*.py raftcache/*/*/*.py)
 	@echo '#include <Python.h>' | $${CC:-gcc} -E $$($(BIN)/python -c 'import sysconfig; print("-I" + sysconfig.get_path("include"))') - >/dev/null || \
 		{ echo "native: no C compiler, or no headers of this Python. Debian/Ubuntu: apt install gcc python3-dev" >&2; exit 1; }
-	@echo "native: compiling takes five to ten minutes of CPU time, on all cores"
+	@echo "native: compiling takes about five minutes of CPU time, on all cores"
 	@rm -rf $(@D) && mkdir -p $(@D) && $(COPY_TREE)
 	@HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(BIN)/python -m hatchling build -t wheel -d $(@D)/dist
 	@$(BIN)/python -m zipfile -e $(@D)/dist/*.whl $(@D)
 	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -c \
 		'from raftcache.version import BUILD; assert BUILD == "compiled", BUILD'
-	@echo "native: comparing it with the interpreted code"
-	@diff <($(BIN)/python -m tests.simulation $(NATIVE_SEEDS)) <(cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m tests.simulation $(NATIVE_SEEDS))
-	@echo "native: clients of a cluster that runs it"
-	@cd $(@D) && PYTHONPATH=$$PWD $(CURDIR)/$(BIN)/python -m pytest -q -p no:cacheprovider tests/integration/test_clients.py \
-		$(foreach feature,expiry leases ranges watch,tests/client/test_$(feature).py) tests/namespaces/test_cluster.py \
-		tests/redis_front/test_served.py tests/integration/test_backup.py tests/transport/test_snapshots.py \
-		-m "not long" $(foreach part,front like_redis bad_days sockets,tests/redis_front/test_$(part).py)
 	@mkdir -p dist && cp $(@D)/dist/*.whl dist/ && ls dist/*.whl
 	@touch $@
 
@@ -165,7 +160,7 @@ wheels: setup
 	@made=" "; for python in $(PYTHONS); do \
 		version=$$("$$python" -c $(VERSION_OF_PYTHON) 2>/dev/null) || continue; \
 		case "$$made" in *" $$version "*) continue;; esac; \
-		PYTHON=$$python $(MAKE) --no-print-directory VENV=.venv-$$version native; \
+		PYTHON=$$python $(MAKE) --no-print-directory VENV=.venv-$$version test-native; \
 		made="$$made$$version "; \
 	done
 
@@ -177,13 +172,26 @@ examples/%/node_modules/.installed: examples/%/package-lock.json
 
 # --- Checks -------------------------------------------------------------------------------------------------------
 
+PYTEST := -m pytest -q -n 2 --dist loadgroup
+# These read the sources and the documents, which are the same for both builds.
+TESTS_OF_SOURCES := tests/test_project.py tests/test_docs.py tests/deploy/test_spell_out.py tests/mutants
+
 test: setup $(EXAMPLES_NODE)
-	$(BIN)/python -m pytest -q -n 2 --dist loadgroup -m "not long" $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
+
+test-native: NATIVE := 1
+test-native: native-tree $(EXAMPLES_NODE)
+	@for each in $(EXAMPLES_NODE:/.installed=); do [ ! -d $$each ] || ln -sfnT $(CURDIR)/$$each $(NATIVE_TREE)/$$each; done
+	@echo "test-native: the same seeds must give the same traces as the interpreted build"
+	@interpreted=$$($(BIN)/python -m tests.simulation $(NATIVE_SEEDS)); compiled=$$($(RUN) -m tests.simulation $(NATIVE_SEEDS)); \
+		diff <(echo "$$interpreted") <(echo "$$compiled")
+	$(RUN) $(PYTEST) -m "not long and not interpreted" $(addprefix --ignore=,$(TESTS_OF_SOURCES)) $(PYTEST_ARGS)
+	$(JEPSEN) run $(RUNS) --minutes 1 --seed 1 --workload register,counter,bank --nemesis kill-leader,partition-leader,failpoint
 
 test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed examples/redis/express/node_modules/.installed
 	@$(PIP) install --require-hashes -r requirements/kubernetes.txt
 	@$(PIP) install --require-hashes -r requirements/s3.txt
-	$(BIN)/python -m pytest -q -n 2 --dist loadgroup -m long $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) -m long $(PYTEST_ARGS)
 
 # In an environment of its own, the newest of everything that pyproject.toml allows: what the next `make upgrade` would bring.
 newest:
@@ -219,6 +227,8 @@ redis-suites: .venv-redis/.installed
 
 check: lint types contracts proto-drift
 	@$(MAKE) --no-print-directory test
+	@$(MAKE) --no-print-directory test-native
+	$(BIN)/python $(PYTEST) -m "slow and interpreted and not long"
 	@$(MAKE) --no-print-directory other-python
 
 lint: setup
@@ -300,23 +310,24 @@ mutants: setup
 # make jepsen MINUTES=1 BUG=no_dedup         a deliberate bug (tests/simulation/zoo.py), which must be found
 # Both may be lists, by commas. Everything of a run is in jepsen-style/runs/; jepsen-style/README.md says how to read it.
 NODES ?= 3
-JEPSEN := PYTHONPATH=jepsen-style:. $(BIN)/python -m faults
-jepsen: setup
-	$(JEPSEN) run --minutes $(or $(MINUTES),10) --nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) \
+JEPSEN = cd $(TREE) && PYTHONPATH=$$PWD/jepsen-style:$$PWD $(CURDIR)/$(BIN)/python -m faults
+RUNS := --folder $(CURDIR)/jepsen-style/runs
+jepsen: native-tree
+	$(JEPSEN) run $(RUNS) --minutes $(or $(MINUTES),10) --nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) \
 		$(if $(NEMESIS),--nemesis $(NEMESIS)) $(if $(SEED),--seed $(SEED)) $(if $(FRONT),--front $(FRONT)) $(if $(BUG),--bug $(BUG))
 
-jepsen-doctor: setup
+jepsen-doctor: native-tree
 	$(JEPSEN) doctor --nodes $(NODES)
 
 # make flips N=100                           so many flipped bits, and a fifth as much other damage; also SEED= and BUG=
 # make power-cuts N=100
 # make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults
-CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(JEPSEN) $@ $(if $(N),--count $(N)) \
+CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(JEPSEN) $@ $(RUNS) $(if $(N),--count $(N)) \
 	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(PUBLISH),--publish)
-flips: setup
+flips: native-tree
 	$(CAMPAIGN)
 
-power-cuts: setup
+power-cuts: native-tree
 	$(CAMPAIGN)
 
 # make fuzz                            a minute of coverage-guided fuzzing, shared between all targets

@@ -19,6 +19,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from raftcache.version import BUILD
 from tests.support.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
@@ -47,10 +48,17 @@ STARTS_NONE = ("jepsen-style/tests/checkers",)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
     """Names the one group and puts it first: a worker takes a group as a whole, and this one takes longest."""
     for item in items:
+        if BUILD == "compiled" and item.get_closest_marker("interpreted"):
+            item.add_marker(pytest.mark.skip(reason="it replaces code that this build compiles"))
         if _starts_processes(item):
             item.add_marker(pytest.mark.xdist_group("processes"))
     items.sort(key=_starts_processes, reverse=True)
     yield
+
+
+def pytest_report_header() -> str:
+    """Says which build is tested."""
+    return f"raftcache: the {BUILD} build"
 
 
 def pytest_collection_finish() -> None:

@@ -42,7 +42,7 @@ def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
     assert (b"%d" % (1000 + count) if command == "INCR n" else b"5") == value
 
 
-@pytest.mark.skipif(not executor.__file__.endswith(".py"), reason="compiled constants cannot be replaced")
+@pytest.mark.interpreted
 def test_without_holds_it_starves(monkeypatch: pytest.MonkeyPatch) -> None:
     """The canary: the race is one that a transaction loses."""
     monkeypatch.setattr(executor, "HOLD_NS", 0)
