@@ -11,7 +11,8 @@ import pytest
 from redis import Redis
 
 from raftcache.gateway.redis.patterns import Pattern
-from tests.redis_front.fronts import Fronts, packed
+from raftcache.gateway.redis.unsupported import UNSUPPORTED
+from tests.redis_front.fronts import Fronts, Words, packed
 from tests.support.cluster import wait_until
 from tests.support.ports import free_port
 
@@ -34,6 +35,103 @@ CHOICES = {
     "O": ["NX", "xx", "GET", "KEEPTTL", "PERSIST", "EX"],
     "F": ["NX", "XX", "no"],
 }
+
+
+# `\N` stands for a line break. `error({})` is left out: it crashes Redis 7.0.15.
+FAILING_SCRIPTS = r"""
+redis.call('nosuch')
+redis.call('get')
+redis.call()
+redis.call('get', {})
+redis.call('mset', 's', 1, 's')
+redis.call('client', 'id')
+redis.call('object')
+redis.call('subscribe', 'a')
+redis.call('hello')
+redis.call('set', 's', 1, 'ex', 0)
+local a = 1\Nreturn redis.call('incr', 's')
+local a = 1\Nlocal b = redis.call('incr', 's')\Nreturn b
+local function f()\N return redis.call('incr', 's')\Nend\Nf()
+\N\Nreturn redis.pcall('incr', 's')
+\Nreturn redis.sha1hex()
+\Nreturn error('x')
+error()
+error(1)
+error('x', 0)
+error('a\r\nb')
+assert(false)
+assert(nil, 'mine')
+return redis.error_reply('')
+return redis.error_reply()
+return redis.status_reply()
+return {err=''}
+return {err='one'}
+return {err='-X y'}
+redis.log()
+redis.log('x', 'y')
+redis.log(9, 'y')
+redis.setresp()
+redis.set_repl()
+redis.set_repl(99)
+redis.sha1hex({})
+redis.nosuch()
+string.x = 1
+_G.x = 1
+return unpack(1)
+return unpack({}, 1, 1e8)
+return loadstring(1)
+return {loadstring('(')}
+return loadstring()
+return {pcall(redis.call, 'nosuch')}
+return {pcall(error, {err='X y'})}
+cjson.decode('')
+cjson.decode('[1,]')
+cjson.decode('{"a"}')
+cjson.decode('{1}')
+cjson.decode('{"a":1 2')
+cjson.decode('[1 2')
+cjson.decode('"a')
+cjson.decode('1 2')
+cjson.decode('nope')
+cjson.decode('"\\x"')
+cjson.decode('"\\ud800"')
+cjson.decode(false)
+cjson.decode()
+return cjson.decode(12)
+cjson.encode()
+cjson.encode(type)
+cjson.encode(0/0)
+cjson.encode({[100]=1})
+cjson.encode({[true]=1})
+local t = {} t[1] = t cjson.encode(t)
+cjson.decode(('['):rep(1001))
+return {pcall(cjson.decode, 'x')}
+cmsgpack.pack()
+cmsgpack.unpack('\221')
+cmsgpack.unpack('\193')
+cmsgpack.unpack()
+cmsgpack.unpack(false)
+bit.band('x')
+bit.band(1, {})
+bit.band()
+bit.lshift(1)
+bit.tohex(nil)
+return bit.band('3', 1)
+math.random(0)
+math.randomseed('x')
+('x'):rep()
+local function f() f() end f()
+#!lua\Nreturn redis.call('incr', 's')
+#!lua name=x\Nreturn 1
+#!lua
+return (\N\N
+\N\Nreturn cjson.decode('x')
+\N\Nreturn unpack(1)
+\N\Nreturn {pcall(function() return cjson.decode('x') end)}
+return #{unpack({}, 1, 7997)}
+local function f() return redis.call('incr', 's') end\Nreturn f()
+return {loadstring('(', 'n')}
+""".strip().splitlines()
 
 
 @pytest.fixture
@@ -75,6 +173,41 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups:
         assert expected == actual, commands
     expected, actual = both("INFO stats")
     assert re.findall(rb"keyspace_(?:hits|misses):\d+", expected) == re.findall(rb"keyspace_\w+:\d+", actual)
+
+
+def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tuple[object, bytes, bytes]]:
+    """Returns the pipelines that get other bytes than from Redis, with both answers. Each begins with the key `s` and a fresh state."""
+    fronts, differing = Fronts(1), []
+    wire = fronts.connect(fronts.nodes[1])
+    wire.write = wire.received.extend
+    for commands in pipelines:
+        sent, expected = ["RESET", "SET s text", *commands, "RESET", "ECHO end"], b""
+        redis.sendall(packed(*sent))
+        while not expected.endswith(b"end\r\n"):
+            expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
+        wire.received.clear()
+        wire.send(*sent)
+        fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        if expected != wire.received:
+            differing.append((commands, expected, bytes(wire.received)))
+    return differing
+
+
+def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
+    """That includes their lines, and the errors of the libraries that are written in Lua here."""
+    sources = [source.replace("\\N", "\n").encode() for source in FAILING_SCRIPTS]
+    assert [] == differences(redis, [[[b"EVAL", source, b"1", b"s"]] for source in sources])
+
+
+def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> None:
+    """This decides whether a call that fails undoes the script: only if Redis would have run it."""
+    ours = {name.decode().lower(): each for name, each in Fronts(1).fronts.popitem()[1].table.commands.items()}
+    with Redis(*redis.getpeername(), socket_timeout=None) as real:
+        theirs = real.command()
+    assert set(theirs) - set(ours) == UNSUPPORTED
+    assert [] == [
+        name for name, each in ours.items() if ("noscript" in each.flags) != ("noscript" in theirs[name]["flags"])
+    ]
 
 
 def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:

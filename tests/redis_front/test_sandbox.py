@@ -81,6 +81,7 @@ def test_nothing_leads_out(wire: Wire) -> None:
     assert wire.call(script("return getmetatable('') or getmetatable(_G) or getmetatable(bit)")) is None
     assert "too many results" in wire.call(script("return {unpack({}, 0, 2^31 - 1)}"))
     assert "nested more than 100 deep" in wire.call(script("local t = {} t[1] = t t[2] = t return t"))
+    assert wire.call(script("xpcall()")).startswith("ERR sandbox:"), "an error must not show a path"
     assert "stack overflow" in wire.call(script("local function f() f() end f()"))
 
 

@@ -1,5 +1,6 @@
 -- The library `bit`: operations on signed numbers of 32 bits.
 
+local errors = ...
 local floor = math.floor
 
 local function unsigned(x)
@@ -41,4 +42,20 @@ function bit.tohex(x, digits)
   return string.format(digits < 0 and "%08X" or "%08x", unsigned(x)):sub(math.max(1, 9 - math.abs(digits)))
 end
 
-return bit
+-- The functions above call each other, so the checks of arguments are put around copies.
+local SECOND_ARGUMENT = { lshift = true, rshift = true, arshift = true, rol = true, ror = true }
+local ANY_NUMBER = { band = true, bor = true, bxor = true }
+local checked = {}
+for name, each in pairs(bit) do
+  checked[name] = function(...)
+    for place = 1, math.max(SECOND_ARGUMENT[name] and 2 or 1, ANY_NUMBER[name] and select("#", ...) or 0) do
+      if type((select(place, ...))) ~= "number" then
+        local problem = errors.bad_argument(name, place, "number", ...)
+        if problem then error(problem, 0) end
+      end
+    end
+    return each(...)
+  end
+end
+
+return checked

@@ -1,5 +1,6 @@
 -- `cjson.encode`, `decode` and `null`, with the defaults that they have in Redis.
 
+local errors = ...
 local DEPTH_MAX = 1000
 local null = newproxy()
 
@@ -39,8 +40,19 @@ local function encode(value, depth)
   return "{" .. table.concat(parts, ",") .. "}"
 end
 
-local function expected(what, at)
-  error("Expected " .. what .. " but found invalid token at character " .. at, 0)
+local WORDS = { ["true"] = true, ["false"] = false, null = null }
+local TOKENS = {
+  [""] = "T_END", ["{"] = "T_OBJ_BEGIN", ["}"] = "T_OBJ_END", ["["] = "T_ARR_BEGIN", ["]"] = "T_ARR_END", [":"] = "T_COLON",
+  [","] = "T_COMMA", ['"'] = "T_STRING", ["true"] = "T_BOOLEAN", ["false"] = "T_BOOLEAN", null = "T_NULL",
+}
+
+local function unexpected(what, found, at)
+  error("Expected " .. what .. " but found " .. found .. " at character " .. at, 0)
+end
+
+local function expected(what, text, at)
+  local word = text:match("^[%w.+-]+", at) or text:sub(at, at)
+  unexpected(what, TOKENS[word] or tonumber(word) and "T_NUMBER" or "invalid token", at)
 end
 
 local function utf8(code)
@@ -56,9 +68,12 @@ end
 local function escape(text, at)
   local plain = UNESCAPED[text:sub(at + 1, at + 1)]
   if plain then return plain, at + 2 end
-  local code = tonumber(text:match("^\\u(%x%x%x%x)", at) or expected("value", at), 16)
+  if at > #text then unexpected("value", "unexpected end of string", at) end
+  if text:sub(at + 1, at + 1) ~= "u" then unexpected("value", "invalid escape code", at) end
+  local code = tonumber(text:match("^\\u(%x%x%x%x)", at) or unexpected("value", "invalid unicode escape code", at), 16)
   if code < 0xD800 or code > 0xDFFF then return utf8(code), at + 6 end
-  local low = code < 0xDC00 and text:match("^\\u([dD][c-fC-F]%x%x)", at + 6) or expected("value", at)
+  local low = code < 0xDC00 and text:match("^\\u([dD][c-fC-F]%x%x)", at + 6)
+  if not low then unexpected("value", "invalid unicode escape code", at) end
   return utf8(0x10000 + (code - 0xD800) * 1024 + tonumber(low, 16) - 0xDC00), at + 12
 end
 
@@ -76,7 +91,6 @@ local function next_sign(text, at)
   return text:match("^[ \t\r\n]*(.?)()", at)
 end
 
-local WORDS = { ["true"] = true, ["false"] = false, null = null }
 local CLOSING = { ["["] = "]", ["{"] = "}" }
 
 local function decode(text, from, depth)
@@ -86,7 +100,7 @@ local function decode(text, from, depth)
   if not closing then
     local word, after = text:match("^([%w.+-]*)()", at - #sign)
     if WORDS[word] ~= nil then return WORDS[word], after end
-    return tonumber(word) or expected("value", at - #sign), after
+    return tonumber(word) or expected("value", text, at - #sign), after
   end
   if depth > DEPTH_MAX then error("Found too many nested data structures (" .. depth .. ") at character " .. at - 1, 0) end
   local result, first, after = {}, next_sign(text, at)
@@ -95,26 +109,33 @@ local function decode(text, from, depth)
     local key = #result + 1
     if closing == "}" then
       sign, at = next_sign(text, at)
-      if sign ~= '"' then expected("object key string", at - #sign) end
+      if sign ~= '"' then expected("object key string", text, at - #sign) end
       key, at = quoted(text, at)
       sign, at = next_sign(text, at)
-      if sign ~= ":" then expected("colon", at - #sign) end
+      if sign ~= ":" then expected("colon", text, at - #sign) end
     end
     result[key], at = decode(text, at, depth + 1)
     sign, at = next_sign(text, at)
   until sign ~= ","
-  if sign ~= closing then expected(closing == "}" and "comma or object end" or "comma or array end", at - #sign) end
+  if sign ~= closing then expected(closing == "}" and "comma or object end" or "comma or array end", text, at - #sign) end
   return result, at
+end
+
+local function only_argument(name, ...)
+  if select("#", ...) ~= 1 then error("bad argument #1 to '" .. name .. "' (expected 1 argument)", 0) end
+  return (...)
 end
 
 return {
   null = null,
-  encode = function(value) return encode(value, 1) end,
-  decode = function(text)
-    if type(text) == "number" then return text end
-    if type(text) ~= "string" then error("bad argument #1 to 'decode' (string expected, got " .. type(text) .. ")", 2) end
+  encode = function(...) return encode(only_argument("encode", ...), 1) end,
+  decode = function(...)
+    local problem = errors.bad_argument("decode", 1, "string", only_argument("decode", ...))
+    if problem then error(problem, 0) end
+    local text = tostring((...))
     local value, at = decode(text, 1, 1)
-    if next_sign(text, at) ~= "" then expected("the end", at) end
+    local sign, after = next_sign(text, at)
+    if sign ~= "" then expected("the end", text, after - 1) end
     return value
   end,
 }

@@ -1,5 +1,6 @@
 -- `cmsgpack.pack` and `unpack`. As in Redis: no binary or extension types, and what is nested too deeply becomes nil.
 
+local errors = ...
 local char, floor = string.char, math.floor
 local DEPTH_MAX = 16
 
@@ -104,12 +105,14 @@ end
 
 return {
   pack = function(...)
+    if select("#", ...) == 0 then error("bad argument #0 to 'pack' (MessagePack pack needs input.)", 0) end
     local parts = { ... }
     for i = 1, select("#", ...) do parts[i] = encode(parts[i], 0) end
     return table.concat(parts)
   end,
-  unpack = function(data)
-    if type(data) ~= "string" then error("bad argument #1 to 'unpack' (string expected, got " .. type(data) .. ")", 2) end
+  unpack = function(...)
+    local problem, data = errors.bad_argument("unpack", 1, "string", ...), tostring((...))
+    if problem then error(problem, 0) end
     local input, values, count = { data = data, taken = 0 }, {}, 0
     while input.taken < #data do
       count = count + 1

@@ -18,9 +18,9 @@ def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
     )
     directory = os.fsencode(os.path.dirname(__file__))
     seed = int.from_bytes(os.urandom(4), signed=True)
-    serve_one = lua.execute(
-        b"local directory = ...; return loadfile(directory .. '/sandbox.lua')(...)", directory, seed
-    )
+    # Error messages show the name of the chunk, which must not be a path of the server.
+    with open(directory + b"/sandbox.lua", "rb") as sandbox:
+        serve_one = lua.execute(sandbox.read(), directory, seed, name="=sandbox")
     # Against a bug in Lua itself: no new file, socket or process, and no core dump.
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))

@@ -6,14 +6,19 @@
 -- - a message is read or written whole, or the process ends.
 
 local directory, first_seed = ...
-local function library(name)
-  return dofile(directory .. "/" .. name .. ".lua")
+local function library(name, ...)
+  local file = assert(io.open(directory .. "/" .. name .. ".lua"))
+  local text = file:read("*a")
+  file:close()
+  return assert(loadstring(text, "=" .. name))(...) -- Error messages show this name, and no path.
 end
 
+local errors = library("errors")
 local resp = library("resp")
 local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
 local KEPT_KIB_MAX = 4096 -- Compiled scripts and garbage: both count against the next script's memory.
+local UNPACKED_MAX = 7997 -- The 8,000 stack slots of a C function, less the arguments of `unpack`.
 local SOURCE = "@user_script"
 
 local globals, protocol, seeded -- Of the script that runs.
@@ -71,7 +76,6 @@ local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
   REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000F,
-  log = function() end,
   replicate_commands = function() return true end,
   breakpoint = function() return false end,
   debug = function() end,
@@ -116,19 +120,35 @@ function redis.error_reply(text)
   return text:find(" ", 1, true) and { err = text } or failure(text)
 end
 
-function redis.setresp(version)
-  version = tonumber(version)
+function redis.log(...)
+  if select("#", ...) < 2 then error(failure("redis.log() requires two arguments or more.")) end
+  local level = tonumber((...)) or error(failure("First argument must be a number (log level)."))
+  if level <= -1 or level >= 4 then error(failure("Invalid debug level.")) end
+end
+
+function redis.setresp(...)
+  if select("#", ...) ~= 1 then error(failure("redis.setresp() requires one argument.")) end
+  local version = tonumber((...))
   if version ~= 2 and version ~= 3 then error(failure("RESP version must be 2 or 3.")) end
   protocol = version
 end
 
-function redis.set_repl(flags)
+function redis.set_repl(...)
+  if select("#", ...) ~= 1 then error(failure("redis.set_repl() requires two arguments.")) end -- Redis' own words.
+  local flags = tonumber((...)) or 0
+  if flags < 0 or flags > redis.REPL_ALL then
+    error(failure("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."))
+  end
   if flags ~= redis.REPL_ALL then missing("redis.set_repl() with other flags than REPL_ALL") end
 end
 
 -- Globals ------------------------------------------------------------------------------------------------------------
 
-local shared = { redis = redis, cjson = library("cjson"), cmsgpack = library("cmsgpack"), bit = library("bit") }
+local shared = { redis = redis }
+local IN_LUA = { redis = true } -- The libraries that Redis has in C.
+for _, name in ipairs({ "cjson", "cmsgpack", "bit" }) do
+  shared[name], IN_LUA[name] = errors.positioned(library(name, errors)), true
+end
 for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select
   setmetatable string table tonumber tostring type]]):gmatch("%S+") do
   shared[name] = _G[name]
@@ -144,9 +164,11 @@ end
 
 local randomseed = math.randomseed
 randomseed(first_seed)
-function math.randomseed(seed)
+function math.randomseed(...)
+  local problem = errors.bad_argument("randomseed", 1, "number", ...)
+  if problem then errors.raise(problem) end
   seeded = seeded or math.random(2 ^ 30) -- The next script goes on from here.
-  randomseed(seed)
+  randomseed(...)
 end
 
 -- Lua does not verify bytecode, which begins with ESC. Behind a space that is a syntax error.
@@ -154,16 +176,22 @@ local function compile(text, name)
   return loadstring(" " .. text, name)
 end
 
-function shared.loadstring(text)
-  local chunk, problem = compile(text, "=loadstring")
+function shared.loadstring(...)
+  local wrong = errors.bad_argument("loadstring", 1, "string", ...)
+  if wrong then errors.raise(wrong) end
+  local text, name = ...
+  local chunk, problem = compile(text, type(name) == "string" and name or text)
+  if problem == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
   return chunk and setfenv(chunk, globals), problem
 end
 
 -- Lua's own overflows an integer on a huge range (CVE-2025-46817).
 function shared.unpack(list, first, last)
-  if type(list) ~= "table" then error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2) end
+  if type(list) ~= "table" then errors.raise(errors.bad_argument("unpack", 1, "table", list)) end
   first, last = tonumber(first) or 1, tonumber(last) or #list
-  if not (math.abs(first) < 2 ^ 29 and math.abs(last) < 2 ^ 29) then error("too many results to unpack", 2) end
+  if not (math.abs(first) < 2 ^ 29 and math.abs(last) < 2 ^ 29 and last - first < UNPACKED_MAX) then
+    errors.raise("too many results to unpack")
+  end
   return unpack(list, first, last)
 end
 
@@ -206,27 +234,35 @@ local function read_only(index)
   return setmetatable({}, { __index = index, __newindex = refuse_change, __metatable = false })
 end
 
+local function noting_lines(functions)
+  return function(_, name)
+    errors.line = debug.getinfo(2, "l").currentline
+    return functions[name]
+  end
+end
+
 local on_first_use = {
   __index = function(used, name)
     local value = shared[name]
     if MISSING_GLOBALS[name] then missing(name) end
     if value == nil then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
-    used[name] = type(value) == "table" and read_only(value) or value
+    errors.line = debug.getinfo(2, "l").currentline
+    used[name] = type(value) == "table" and read_only(IN_LUA[name] and noting_lines(value) or value) or value
     return used[name]
   end,
 }
 
 -- Running ------------------------------------------------------------------------------------------------------------
 
--- The text of an error, and the script's line. A tail call leaves no line.
+-- The text of an error, and the script's line.
 local function locate(problem)
   unless_out_of_memory(false, problem)
   local text = type(problem) ~= "table" and "ERR " .. tostring(problem) or rawget(problem, "err")
   local found = { text = type(text) == "string" and text or "ERR unknown error" }
   for level = 2, 20 do
     local frame = debug.getinfo(level, "Sl")
-    if frame and frame.source == SOURCE then
-      found.line = frame.currentline
+    if frame and (frame.source == SOURCE or frame.what == "tail") then
+      found.line = frame.what == "tail" and errors.line or frame.currentline
       break
     end
   end
@@ -254,7 +290,7 @@ local function serve_one()
   local request = receive()
   local text, client_protocol, key_count = request[1], request[2], tonumber(request[3])
   local chunk, result = compiled[text], nil
-  protocol, seeded = 2, nil
+  protocol, seeded, errors.line = 2, nil, 1
   if not chunk then
     chunk, result = compile(text, SOURCE)
     compiled[text] = chunk
