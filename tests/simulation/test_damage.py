@@ -1,5 +1,6 @@
 """Disks that damage their files, within each budget; and the broken repairs that such worlds must catch."""
 
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from tests.node import test_log_repair
 from tests.simulation.damage import DAMAGE, Scene
 from tests.simulation.disk import SimulatedDisk
-from tests.simulation.plan import BUDGETS, draw_plan
+from tests.simulation.plan import BUDGETS, Fault, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.zoo import BUGS, broken
 
@@ -74,6 +75,29 @@ def test_a_broken_repair_is_caught(bug: str, invariant: str, first_seed: int) ->
     """By the invariant that it breaks."""
     with broken(bug):
         assert violates(invariant, BUGS[bug].habitat, first_seed)
+
+
+def flips_after_kills(seed: int) -> Verdict:
+    """A short world in which one node is killed under load again and again, and each time a bit of its log flips."""
+    faults: list[Fault] = []
+    for at_ms in range(3_000, 6_000, 1_000):
+        faults += [
+            Fault(at_ms - 1, "crash", 1, for_ms=50, how="kill"),
+            Fault(at_ms, "damage log", 1, how="flipped bit", number=seed + at_ms),
+        ]
+    return run(seed, replace(draw_plan(seed, budget="minority"), faults=tuple(faults), safety_ms=6_000))
+
+
+@pytest.mark.slow
+def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a_torn_tail() -> None:
+    """The first world in which a recovery that cuts the batch off forgets a promise passes with the real one."""
+    with broken("last_batch_taken_for_torn"):
+        seed = next(
+            seed for seed in range(27, 127) if "forgotten" in {each.kind for each in flips_after_kills(seed).problems}
+        )
+    verdict = flips_after_kills(seed)
+    assert [] == [str(each) for each in verdict.problems]
+    assert "limbo_left" in verdict.tally
 
 
 def test_limbo_without_need_is_caught() -> None:
