@@ -64,7 +64,7 @@ def spell(value: Any, *, sort_dicts: bool = False) -> str:
     if kind in _CONTAINERS:
         items = [spell(item, sort_dicts=sort_dicts) for item in value]
         return f"{kind.__name__}({','.join(items if kind in (list, tuple) else sorted(items))})"
-    if isinstance(value, Enum):
+    if issubclass(kind, Enum):
         # Combined flags, and members that `_missing_` makes up, differ only in their value.
         declared = kind.__members__.get(value.name) is value
         content = "" if declared and type(value.value) not in _SCALARS else spell(value.value)
@@ -115,6 +115,10 @@ class Template:
             if field is not None:
                 value = _field(field, arguments)
                 spell(value)
+                if type(value) in (set, frozenset):
+                    raise TypeError(
+                        f"{{{field}}} is a set, which prints in another order in each process: give a function as `tags`"
+                    )
                 text += format(_FORMATTER.convert_field(value, conversion), specification or "")
         return text
 

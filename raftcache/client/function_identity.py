@@ -111,6 +111,6 @@ def _captured(function: FunctionType) -> list[object]:
 def _same(first: object, second: object) -> bool:
     """Whether two objects are the same one, or are immutable and have the same value."""
     try:
-        return first is second or (hash(first) == hash(second) and spell(first) == spell(second))
+        return first is second or (spell(first) == spell(second) and hash(first) == hash(second))
     except TypeError:
         return False

@@ -150,6 +150,29 @@ def test_a_second_closure_of_one_name_is_refused_unless_it_is_the_same(client: C
             make(*other)
 
 
+def test_a_captured_lazy_proxy_is_not_evaluated(client: Client) -> None:
+    """A web framework's proxy for the current user raises when it is used outside a request."""
+
+    class Proxy:
+        @property
+        def __class__(self) -> type:
+            raise RuntimeError("outside a request")
+
+    user = Proxy()
+
+    @cached(client, ttl=HOUR)
+    def is_known() -> bool:
+        return user is not None
+
+    assert is_known()
+
+
+def test_a_set_is_refused_as_a_field_of_a_tag(client: Client) -> None:
+    """Its order differs between processes, so `invalidate_tag` would miss it."""
+    with pytest.raises(TypeError, match="is a set"):
+        counter(client, tags=["{a}"])({"x", "y"})
+
+
 def test_other_functions_of_one_name_are_refused(cluster: Cluster, client: Client) -> None:
     """A wrapper or a second `def` has the name of the first function, which matters only within one namespace."""
 
