@@ -3,12 +3,14 @@
 Rules of this file:
 - the position is Redis' SCAN cursor, and moves only when all keys before it are written. A cursor is valid for one run of one Redis,
   so the token for `--resume` also has a checksum of that run, the database and the namespace;
-- a TTL travels as a duration: no two clocks have to agree;
-- no string is lost silently. One that is refused or evicted fails the command, after all others are copied.
+- a TTL travels as a duration: no two clocks have to agree. One beyond 100 years is cut, as at the Redis port;
+- no string is lost silently. One that is refused or evicted fails the command, after all others are copied;
+- all that stays behind is reported: keys of other types, and other databases.
 """
 
 import math
 import zlib
+from collections import Counter
 from dataclasses import asdict, dataclass, replace
 
 import click
@@ -21,18 +23,18 @@ from raftcache.cli.failures import reported
 from raftcache.cli.options import Target
 from raftcache.cli.output import JSON, note, write_json
 from raftcache.cli.plain_client import PlainClient
-from raftcache.cli.redis_source import RedisSource, open_source
+from raftcache.cli.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
 from raftcache.client.ops import Operation, put
 from raftcache.client.results import PutResult
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.kv.lifetime import TTL_MS_MAX
 
 PAGE_KEYS = 250
 """Redis holds the values of one page in its output buffer."""
 BATCH_BYTES = 1 << 20
 REFUSALS_SHOWN = 20
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
-_NO_TTL = -1
 
 
 @dataclass(slots=True)
@@ -58,12 +60,18 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
                 code=Exit.PRECONDITION,
                 hint="begin again, without --resume",
             )
-        if info.get("cluster_enabled") == "1":
+        if resume and "run_id" not in info:
+            note("without INFO a restart of Redis cannot be seen: if it has restarted, begin again without --resume")
+        others = source.other_databases(info)
+        if source.is_cluster_node(info):
+            others = {}
             note("this is one node of a Redis Cluster: import from each of its masters")
         evicted_before = _evictions(target, create=not named)
         with open_client(target) as client:
-            counts = _Copy(source, client).run(token_prefix, resume.removeprefix(token_prefix) or "0")
-        _conclude(counts, target.namespace, _evictions(target, create=False) - evicted_before, output)
+            copy = _Copy(source, client)
+            counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
+        _note_differences(copy, others)
+        _conclude(counts, others, target.namespace, _evictions(target, create=False) - evicted_before, output)
 
 
 def _evictions(target: Target, *, create: bool) -> int:
@@ -84,9 +92,23 @@ def _evictions(target: Target, *, create: bool) -> int:
     return 0
 
 
-def _conclude(counts: Counts, namespace: str, evicted: int, output: str) -> None:
+def _note_differences(copy: "_Copy", others: dict[int, int] | None) -> None:
+    """Says what Redis has and the copy has not. `others` is the result of `RedisSource.other_databases`."""
+    if copy.cut_ttls:
+        note(f"{copy.cut_ttls:,} TTLs were cut to 100 years")
+    if copy.skipped_types:
+        note("left out by type: " + ", ".join(f"{count:,} {name}" for name, count in copy.skipped_types.most_common()))
+    if others is None:
+        note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
+    elif others:
+        listed = ", ".join(f"database {number} with {size:,} keys" for number, size in others.items())
+        note(f"left out: {listed}; to import one, end the URL with its number, as in /{min(others)}")
+
+
+def _conclude(counts: Counts, others: dict[int, int] | None, namespace: str, evicted: int, output: str) -> None:
     if output == JSON:
-        write_json("import", {name: str(count) for name, count in asdict(counts).items()})
+        left = None if others is None else {str(number): str(size) for number, size in others.items()}
+        write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
     else:
         click.echo(
             f"imported {counts.imported:,} keys into namespace {namespace}; "
@@ -103,13 +125,17 @@ class _Copy:
     """One run."""
 
     def __init__(self, source: RedisSource, client: PlainClient) -> None:
+        self.skipped_types = Counter[str]()
+        """The keys that are no strings, by the name of their type."""
+        self.cut_ttls = 0
         self._source = source
         self._client = client
         self._clock = SystemClock()
         self._counts = Counts()
 
     def run(self, token_prefix: str, cursor: str) -> Counts:
-        total, shown_ns = self._source.call(b"DBSIZE"), self._clock.monotonic_ns()
+        total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
+        of_total = f" of about {total:,}" if isinstance(total, int) else ""
         try:
             while True:
                 reached, keys = self._source.call(b"SCAN", cursor.encode(), b"COUNT", b"%d" % PAGE_KEYS)
@@ -120,7 +146,7 @@ class _Copy:
                 if self._clock.monotonic_ns() - shown_ns >= PROGRESS_EVERY_NS:
                     shown_ns = self._clock.monotonic_ns()
                     read = sum(asdict(self._counts).values())
-                    note(f"read {read:,} of about {total:,} keys (--resume {token_prefix}{cursor})")
+                    note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor})")
         except (Failure, RaftCacheError, KeyboardInterrupt):
             note(f"stopped after {self._counts.imported:,} keys; go on with --resume {token_prefix}{cursor}")
             raise
@@ -128,33 +154,41 @@ class _Copy:
     def _copy(self, keys: list[bytes]) -> None:
         batch: dict[bytes, Operation[PutResult]] = {}
         size, asked_ns = 0, self._clock.monotonic_ns()
+        no_strings: list[bytes] = []
         for key, value, ttl_ms in self._source.read(keys):
+            if isinstance(value, ErrorReply):
+                self._refuse(key, f"Redis says: {value.text}")
+                continue
             if size + len(value or b"") > BATCH_BYTES:
                 self._write(batch)
                 batch, size = {}, 0
-            left_ms = math.inf if ttl_ms == _NO_TTL else ttl_ms - (self._clock.monotonic_ns() - asked_ns) // NS_PER_MS
+            left_ms = math.inf if ttl_ms == NO_TTL else ttl_ms - (self._clock.monotonic_ns() - asked_ns) // NS_PER_MS
             if left_ms <= 0:  # Also PTTL's -2: the key is gone.
                 self._counts.expired += 1
             elif value is None:
                 self._counts.other_types += 1
+                no_strings.append(key)
             else:
+                if ttl_ms != NO_TTL and left_ms > TTL_MS_MAX:
+                    left_ms, self.cut_ttls = TTL_MS_MAX, self.cut_ttls + 1
                 try:
                     batch[key] = put(key, value, ttl=left_ms / 1000)
                     size += len(key) + len(value)
                 except (InvalidRequest, ValueError) as error:
-                    self._refuse(key, error)
+                    self._refuse(key, str(error))
         self._write(batch)
+        self.skipped_types.update(self._source.types(no_strings))
 
     def _write(self, batch: dict[bytes, Operation[PutResult]]) -> None:
         for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
             if isinstance(outcome, InvalidRequest):
-                self._refuse(key, outcome)
+                self._refuse(key, str(outcome))
             elif isinstance(outcome, RaftCacheError):
                 raise outcome
             else:
                 self._counts.imported += 1
 
-    def _refuse(self, key: bytes, error: Exception) -> None:
+    def _refuse(self, key: bytes, reason: str) -> None:
         self._counts.refused += 1
         if self._counts.refused <= REFUSALS_SHOWN:
-            note(f"refused {key[:80]!r}: {error}")
+            note(f"refused {key[:80]!r}: {reason}")

@@ -1,10 +1,15 @@
-"""A running Redis, as far as an import reads it: RESP2 over one blocking socket. Nothing is written to it."""
+"""A running Redis, as far as an import reads it: RESP2 over one blocking socket. Nothing is written to it.
+
+An import needs only SCAN, MGET and PTTL, and SELECT for another database than 0. Every other command may be denied, renamed or missing.
+"""
 
 import os
+import re
 import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
@@ -13,6 +18,22 @@ from raftcache.cli.exits import Exit, Failure
 LINE_BYTES_MAX = 64 << 10
 BULK_BYTES_MAX = 512 << 20
 """Redis' own limits."""
+DATABASES_PROBED_MAX = 1024
+"""Without INFO, each database costs two round trips. Redis has 16 by default."""
+NO_TTL = -1
+"""What PTTL answers for a key that never expires. For a key that is gone it answers -2."""
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorReply:
+    """Redis has answered a command with an error."""
+
+    text: str
+
+    def failure(self) -> Failure:
+        """Returns the error that ends the import."""
+        denied = self.text.startswith(("NOAUTH", "WRONGPASS", "NOPERM"))
+        return Failure(f"Redis says: {self.text}", code=Exit.PERMISSION if denied else Exit.FAILURE)
 
 
 class RedisSource:
@@ -27,23 +48,72 @@ class RedisSource:
         self._replies.close()
 
     def call(self, *words: bytes) -> Any:
-        """The reply to one command."""
+        """Returns the reply to one command. An error reply is raised."""
+        reply = self.try_call(*words)
+        if isinstance(reply, ErrorReply):
+            raise reply.failure()
+        return reply
+
+    def try_call(self, *words: bytes) -> Any:
+        """Returns the reply to one command, which may be an `ErrorReply`."""
         self._send([words])
         return self._receive()
 
     def info(self) -> dict[str, str]:
-        """The fields of INFO."""
-        return dict(
-            line.split(":", 1) for line in self.call(b"INFO").decode(errors="replace").splitlines() if ":" in line
-        )
+        """Returns the fields of INFO; none if Redis refuses it."""
+        reply = self.try_call(b"INFO")
+        lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
+        return dict(line.split(":", 1) for line in lines if ":" in line)
 
-    def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | None, int]]:
-        """Each key with its value and PTTL, as of one moment. The value is None if the key is gone, or is no string."""
-        # MGET, because GET fails on other types.
-        self._send([words for key in keys for words in [(b"MULTI",), (b"MGET", key), (b"PTTL", key), (b"EXEC",)]])
+    def is_cluster_node(self, info: dict[str, str]) -> bool:
+        """Returns whether the source is part of a Redis Cluster. Without `info` it asks HELLO, which no ACL denies."""
+        if info:
+            return info.get("cluster_enabled") == "1"
+        hello = self.try_call(b"HELLO", b"2")
+        return isinstance(hello, list) and b"cluster" in hello
+
+    def other_databases(self, info: dict[str, str]) -> dict[int, int] | None:
+        """Returns the number of keys in each other database that has any; None if the user may not find that out."""
+        if info:
+            found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=(\d+)", value)) for name, value in info.items()]
+            sizes: dict[int, int] | None = {int(name[1]): int(keys[1]) for name, keys in found if name and keys}
+        else:
+            sizes = self._probe_databases()
+        return sizes and {number: size for number, size in sizes.items() if size and number != self.database}
+
+    def _probe_databases(self) -> dict[int, int] | None:
+        sizes: dict[int, int] = {}
+        for number in range(DATABASES_PROBED_MAX):
+            if isinstance(self.try_call(b"SELECT", b"%d" % number), ErrorReply):
+                break
+            sizes[number] = self.try_call(b"DBSIZE")
+        if not sizes:
+            return None
+        self.call(b"SELECT", b"%d" % self.database)
+        return sizes if all(isinstance(size, int) for size in sizes.values()) else None
+
+    def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | ErrorReply | None, int]]:
+        """Yields each key with its value and PTTL. The value is None if the key is gone or is no string.
+
+        The value is an `ErrorReply` if the user may not read the key. If the TTL changes while the key is read, the shorter one counts.
+        """
+        # MGET, because GET fails on other types. No MULTI, because the ACL category `read` lacks it.
+        self._send([(name, key) for key in keys for name in (b"PTTL", b"MGET", b"PTTL")])
         for key in keys:
-            (value,), ttl_ms = [self._receive() for _ in range(4)][-1]
-            yield key, value, ttl_ms
+            before_ms, values, after_ms = replies = [self._receive() for _ in range(3)]
+            error = next((reply for reply in replies if isinstance(reply, ErrorReply)), None)
+            if error is None:
+                yield key, values[0], min({before_ms, after_ms} - {NO_TTL}, default=NO_TTL)
+            elif error.text.startswith("NOPERM"):
+                yield key, error, NO_TTL
+            else:
+                raise error.failure()
+
+    def types(self, keys: list[bytes]) -> list[str]:
+        """Returns the name of each key's type, or `unknown` if Redis refuses to tell."""
+        self._send([(b"TYPE", key) for key in keys])
+        replies = [self._receive() for _ in keys]
+        return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
     def _send(self, commands: list[tuple[bytes, ...]]) -> None:
         parts = []
@@ -60,9 +130,8 @@ class RedisSource:
         line = _whole(self._replies.readline(LINE_BYTES_MAX))
         kind, rest = line[:1], line[1:]
         if kind == b"-":
-            code = Exit.PERMISSION if rest.startswith((b"NOAUTH", b"WRONGPASS", b"NOPERM")) else Exit.FAILURE
             # Redis quotes the arguments of a command that it does not know.
-            raise Failure(f"Redis says: {rest.partition(b', with args')[0].decode(errors='replace')}", code=code)
+            return ErrorReply(rest.partition(b", with args")[0].decode(errors="replace"))
         if kind == b"+":
             return rest
         number = int(rest)

@@ -100,6 +100,44 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
     assert "the namespace is full" in both.run("import", both.url, "--namespace", "small", code=Exit.FAILURE)
 
 
+def url_of_user(both: Both, *rules: str) -> str:
+    """Returns the URL of a new user of the source, with these ACL rules."""
+    both.old.execute_command("ACL", "SETUSER", "app", "reset", "on", ">secret", *rules)
+    return both.url.replace(":p%40ss", "app:secret")
+
+
+@pytest.mark.parametrize("rules", ["+@all", "+@all -@dangerous", "+@read +select", "+scan +mget +pttl +select"])
+def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rules: str) -> None:
+    """INFO, MULTI, DBSIZE and TYPE are not needed. Without them the import says what it could not find out."""
+    both.old.set("greeting", "hello", ex=9000)
+    both.old.rpush("list", 1)
+    with Redis.from_url(both.url.removesuffix("2") + "13", socket_timeout=None) as other:
+        other.mset({"a": 1, "b": 2, "c": 3})
+    said = both.run("import", url_of_user(both, "~*", *rules.split()))
+    assert (b"hello", 9000) == (both.new.get("greeting"), round(both.new.ttl("greeting"), -3))
+    if "@" in rules:
+        assert "left out by type: 1 list" in said
+        assert "left out: database 13 with 3 keys;" in said
+    else:
+        assert "left out by type: 1 unknown" in said
+        assert "other databases may have keys" in said
+
+
+def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
+    """SCAN lists them all the same. They fail the command, and stop no others."""
+    both.old.mset({"app:1": 1, "secret": 2})
+    said = both.run("import", url_of_user(both, "~app:*", "+@read", "+select"), code=Exit.FAILURE)
+    assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
+
+
+def test_a_far_expiry_is_cut_as_at_the_redis_port(both: Both) -> None:
+    """Programs write 9999999999 for "never"."""
+    both.old.set("far", 1, exat=9_999_999_999)
+    both.new.set("direct", 1, exat=9_999_999_999)
+    assert "1 TTLs were cut to 100 years" in both.run("import", both.url)
+    assert round(both.new.ttl("direct"), -4) == round(both.new.ttl("far"), -4)
+
+
 def test_errors_do_not_show_the_password(both: Both) -> None:
     """Each has its exit code."""
     url = both.url.replace("p%40ss", "secret")
