@@ -163,7 +163,7 @@ class Lifecycle:
         log = self._wal.log(replica_id)
         state = state or self._surroundings.open_state(replica_id, shard)
         try:
-            if log.unreadable and self._wal.repairs:
+            if log.unreadable:
                 self._log.cut_at_damage(replica_id)
             machine = self._load(replica_id, shard, log, state)
             self._wal.rejoin(replica_id)

@@ -26,7 +26,6 @@ class LogRepair:
     def __init__(self, surroundings: Surroundings, places: Places, log: NodeLog, lifecycle: Lifecycle) -> None:
         self.problem = ""
         """The newest damage, until all of it is gone from the log; for the status."""
-        self._surroundings = surroundings
         self._observer = surroundings.observer
         self._places = places
         self._log = log
@@ -37,7 +36,6 @@ class LogRepair:
         """Reports what recovery has found."""
         self._report_copies(self._wal.repaired)
         self._report()
-        self._wal.enable_repair()
 
     def found(self, check: SegmentCheck) -> bool:
         """Repairs what a finished check has found. False if that is nothing, or of a segment that was to go anyway."""
@@ -65,10 +63,7 @@ class LogRepair:
         """Gets rid of the entry that cannot be read."""
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
-            reason = str(replica.log.damage())
-            if not self._wal.repairs:
-                self._surroundings.fatal(f"the log of shard {replica.shard}: {reason}")
-            self._lifecycle.rebuild(replica, reason)
+            self._lifecycle.rebuild(replica, str(replica.log.damage()))
         elif newest is not None and index <= newest.index <= applied and not replica.stopped:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
 

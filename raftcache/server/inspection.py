@@ -117,7 +117,9 @@ class Inspection:
             log = survey_log(self._path)
             for damage in log.damage:
                 spare_copy = log.hard_states is not None and "hard_state" in damage.path.rpartition("/")[2]
-                verdict = Verdict.REPAIRS_ITSELF if log.repairs or spare_copy else Verdict.NEEDS_REPLACING
+                verdict = (
+                    Verdict.REPAIRS_ITSELF if log.hard_states is not None or spare_copy else Verdict.NEEDS_REPLACING
+                )
                 self._found(damage.path, str(damage), verdict)
         return log
 

@@ -13,7 +13,7 @@ Either copy bad: the other is used and the bad one rewritten. Both bad: the node
 voted for what it no longer knows; it comes back as a new member.
 
 The files also carry the log's watermark (see `wal.py`) at the time they were written: a second place, in another file,
-that says how far the log is proven to be on the disk. From the feature level `REPAIR` on (format 2) they carry the `Ledger`, too.
+that says how far the log is proven to be on the disk. They carry the `Ledger`, too.
 
 Caveat: a copy of the directory from an earlier day (a restored disk image) is whole, consistent and wrong. Nothing in
 it can tell; other nodes can (`lives.py`).
@@ -36,7 +36,6 @@ from raftcache.storage.provenance import check_format, check_owner
 from raftcache.storage.wal_format import NOWHERE_YET, Position
 
 HARD_STATE_VERSION = 2
-_WITHOUT_LEDGER = 1
 _MAGIC = b"RAFTHARD"
 _HEADER = struct.Struct("<8sIIQQQQQ")  # magic, version, replicas, sequence, cluster, node, incarnation, watermark
 _SLOT = struct.Struct("<QQQ")  # replica, term, vote
@@ -75,6 +74,7 @@ class HardStateTable:
     watermark: Position
     states: dict[ReplicaId, HardState]
     ledger: Ledger | None = None
+    """None only where nothing was read from the files: in a new table, or if both copies are damaged."""
 
 
 class HardStateFiles:
@@ -311,11 +311,10 @@ def _decode_ledger(data: bytes) -> Ledger:
 
 def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
     slots = [_SLOT.pack(replica, state.term, state.vote) for replica, state in sorted(table.states.items())]
-    version, ledger = (
-        (_WITHOUT_LEDGER, b"") if table.ledger is None else (HARD_STATE_VERSION, _encode_ledger(table.ledger))
+    header = _HEADER.pack(
+        _MAGIC, HARD_STATE_VERSION, len(slots), table.sequence, cluster, node, incarnation, table.watermark
     )
-    header = _HEADER.pack(_MAGIC, version, len(slots), table.sequence, cluster, node, incarnation, table.watermark)
-    body = b"".join([header, *slots, ledger])
+    body = b"".join([header, *slots, _encode_ledger(table.ledger or Ledger())])
     # The copy's letter is part of the checksum: one file copied over the other does not pass for the pair.
     return body + _CRC.pack(crc32c(body, copy))
 
@@ -333,8 +332,9 @@ def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId)
     if magic != _MAGIC:
         return None
     check_format(path, version, HARD_STATE_VERSION)
-    if version > _WITHOUT_LEDGER and end + _LEDGER.size <= len(data):
-        end += _LEDGER.size + _LEDGER.unpack_from(data, end)[0] * _LOG.size
+    if end + _LEDGER.size > len(data):
+        return None
+    end += _LEDGER.size + _LEDGER.unpack_from(data, end)[0] * _LOG.size
     if end + _CRC.size > len(data) or crc32c(data[:end], copy) != _CRC.unpack_from(data, end)[0]:
         return None
     check_owner(path, found_cluster, found_node, cluster=cluster, node=node)
@@ -342,5 +342,5 @@ def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId)
         ReplicaId(replica): HardState(Term(term), ReplicaId(vote))
         for replica, term, vote in _SLOT.iter_unpack(data[_HEADER.size : slots_end])
     }
-    ledger = _decode_ledger(data[slots_end:end]) if end > slots_end else None
+    ledger = _decode_ledger(data[slots_end:end])
     return HardStateTable(sequence, Position(watermark), states, ledger)

@@ -26,8 +26,7 @@ else may be called but what reads.
 
 Caveats: (1) a sector of the last sync that turns into zeros, before anything vouches for it, is taken for a torn tail; call
 `mark_synced` when idle. (2) A sector is assumed to be written whole, and rewriting it with the same leading bytes to
-leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors. (3) Before `enable_repair`,
-`open` refuses a damaged log.
+leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors.
 """
 
 import contextlib
@@ -57,7 +56,7 @@ from raftcache.storage.wal_format import (
     Position,
     encode_end,
 )
-from raftcache.storage.wal_recovery import Recovered, durable_segments, recover, scan
+from raftcache.storage.wal_recovery import Recovered, durable_segments, scan
 from raftcache.storage.wal_salvage import recover_or_salvage
 
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
@@ -132,8 +131,6 @@ class Wal:
         self._logs = recovered.logs
         self._removed = recovered.removed
         self._node = node
-        self.repairs = hard_state.saved.ledger is not None
-        """See `enable_repair`."""
         self.damage = recovered.damage
         """What was found at `open` or condemned since. Whoever reports it empties the list."""
         self._floors = recovered.floors
@@ -185,15 +182,11 @@ class Wal:
                 disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal
             )
             cache = RecentEntries(config.cache_bytes_max)
-            repairs = hard_state.saved.ledger is not None
             scanned = {
-                segment.number: scan(segment, cluster=cluster, node=node, tolerant=repairs)
+                segment.number: scan(segment, cluster=cluster, node=node)
                 for segment in durable_segments(disk, directory, node=node, fatal=fatal)
             }
-            if repairs:
-                recovered = recover_or_salvage(scanned, directory, hard_state.saved, cache)
-            else:
-                recovered = recover(scanned, directory, watermark=hard_state.watermark, cache=cache)
+            recovered = recover_or_salvage(scanned, directory, hard_state.saved, cache)
             on_recovered(ANYWHERE if recovered.tail_lost else recovered.end, hard_state.sequence)
             wal = Wal(
                 disk,
@@ -206,10 +199,6 @@ class Wal:
                 cache=cache,
                 fatal=fatal,
             )
-            if repairs:
-                # The last life may have ended before it had moved them all; see `enable_repair`.
-                unlinked = [number for number in recovered.segments if scanned[number].has_unlinked_entries()]
-                wal._condemned = max([wal._condemned, *unlinked])
             wal._begin(recovered)
         except OSError as error:
             if error.errno == errno.ENOSPC:
@@ -356,7 +345,7 @@ class Wal:
         if any changed. When it returns, votes and acknowledgements may leave. An error does not return (`fatal`)."""
         self._tail.sync()
         # The hard-state files name the newest segment, or its loss would look like the end of the log.
-        rolled = self.repairs and self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
+        rolled = self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
         if self._hard_state.changed or rolled:
             self._save_hard_state()
 
@@ -383,22 +372,11 @@ class Wal:
     def close(self) -> None:
         """Sync, vouch for it, and close the files. Nothing may be called afterwards."""
         self.mark_synced()
-        if self.repairs:
-            self._save_hard_state(closed=True)
+        self._save_hard_state(closed=True)
         self._tail.close()
         self._hard_state.close()
 
     # --- Damage -------------------------------------------------------------------------------------------------------
-
-    def enable_repair(self) -> None:
-        """From now on, and for ever, write what a recovery past damage needs. Releases before 0.3.0 cannot read that."""
-        if not self.repairs:
-            self.repairs = True
-            if self.pinned_by() is not None:
-                # Older entries do not name their predecessors, so salvage may fail to join them. Moved ones do.
-                self._condemned = self._tail.end >> OFFSET_BITS
-            self._hard_state.touch()
-            self.sync()
 
     def floor(self, replica: ReplicaId) -> LogEnd | None:
         """How far the replica's log may have reached before it was damaged."""
@@ -410,10 +388,8 @@ class Wal:
             self._floors.pop(replica, None)
             self._remnants.pop(replica, None)
         else:
-            assert self.repairs, f"a floor for replica {replica} could not be saved"
             self._floors[replica] = floor
-        if self.repairs:
-            self._hard_state.touch()
+        self._hard_state.touch()
 
     def remnants(self, replica: ReplicaId) -> list[ReplicaLog]:
         """The sound entries that damage has parted from the replica's log."""
@@ -552,7 +528,8 @@ class Wal:
                 for chunk in _chunks(entries, MOVED_BATCH_BYTES_MAX):
                     if parts[-1].changes and parts[-1].builder.size + _size_of(chunk) > MOVED_BATCH_BYTES_MAX:
                         parts.append(_Part())
-                    previous_term = log.term(Index(chunk[0].index - 1)) if self.repairs else None
+                    previous_term = log.term(Index(chunk[0].index - 1))
+                    assert previous_term is not None, f"replica {log.replica} has no entry before {chunk[0].index}"
                     data_at = parts[-1].builder.entries(
                         log.replica, chunk, moved=True, previous_term=previous_term, remnant=remnant
                     )
@@ -586,12 +563,12 @@ class Wal:
     def _note_end(self, log: ReplicaLog, *, in_ledger: bool = False) -> None:
         """`in_ledger`: the log is new, or may have a term that no hard state brought. A lost tail must hide neither."""
         self._ends[log.replica] = encode_end(log.replica, log.end())
-        if in_ledger and self.repairs:
+        if in_ledger:
             self._hard_state.touch()
 
     def _maybe_state_ends(self, builder: BatchBuilder) -> None:
         self._bytes_since_ends += builder.size
-        if self.repairs and self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
+        if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
             builder.ends(self._ends.values())
             self._bytes_since_ends = 0
 
@@ -603,8 +580,7 @@ class Wal:
         builder.opening(
             Opening(previous_end, min(oldest, default=number), [log.state() for log in logs], sorted(self._removed))
         )
-        if self.repairs:
-            builder.ends(self._ends.values())
+        builder.ends(self._ends.values())
         return builder
 
     def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_Part]:
@@ -634,7 +610,8 @@ class Wal:
                         parts.append(part)
                     before = Index(entries[0].index - 1)
                     link = _term_after(parts, log, before) if log.replica in changed else log.term(before)
-                    data_at = part.builder.entries(log.replica, entries, previous_term=link if self.repairs else None)
+                    assert link is not None, f"replica {log.replica}: a gap lies before entry {entries[0].index}"
+                    data_at = part.builder.entries(log.replica, entries, previous_term=link)
                     part.changes.append((log, (entries, data_at, False)))
                     changed.add(log.replica)
             if write.compact_to is not None and write.compact_to > log.start_index:
@@ -665,7 +642,7 @@ class Wal:
         """Only right after a sync: the ledger must speak of the logs as they are at the watermark."""
         shards = {replica: log.shard for replica, log in self._logs.items()}
         ends = {replica: log.end() for replica, log in self._logs.items()}
-        ledger = Ledger(shards, ends, dict(self._floors), closed) if self.repairs else None
+        ledger = Ledger(shards, ends, dict(self._floors), closed)
         self._hard_state.save(self._tail.synced, ledger)
         self._tail.vouched = max(self._tail.vouched, self._tail.synced)
         self.stats.hard_state_saves += 1

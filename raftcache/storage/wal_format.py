@@ -12,11 +12,10 @@ Rules of this file:
 - a batch that was torn by a crash can be told from one that was written completely and damaged later (`is_damaged_batch`);
 - the first batch of a segment holds an `Opening` and nothing else. It repeats where its predecessor ended (the seal),
   and states every replica's log as it was then, so that recovery may begin at any segment;
-- from the feature level `REPAIR` on, entries name the term of their predecessor, and `Ends` records repeat where all logs end.
+- entries name the term of their predecessor, and `Ends` records repeat where all logs end.
   With both, what lies behind a damaged batch can be used (`wal_salvage`).
 
-A new kind of record needs a feature level, any other change a new `FORMAT_VERSION`;
-the place of magic, version and crc in the header stays for ever.
+Any change needs a new `FORMAT_VERSION`. The place of magic, version and crc in the header stays for ever.
 """
 
 import struct
@@ -83,7 +82,7 @@ def owner_of_segment(header: bytes) -> tuple[ClusterId, NodeId] | None:
 
 
 def size_at_birth(header: bytes) -> int:
-    """Of the file with this valid header. Releases before 0.3.0 write 0 there, and do not read it."""
+    """Of the file with this valid header."""
     return int(_SEGMENT_HEADER.unpack_from(header)[2])
 
 
@@ -216,11 +215,9 @@ def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
 
 # --- Records --------------------------------------------------------------------------------------------------------
 
-_ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE = range(1, 9)
-_LINKED, _LINKED_MOVED, _REMNANT, _ENDS = range(9, 13)
+_ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE, _REMNANT, _ENDS = range(1, 11)
 
-_ENTRIES_HEADER: Final = struct.Struct("<BQQII")  # kind, replica, first index, count, bytes of data
-_LINKED_HEADER: Final = struct.Struct("<BQQIIQ")  # the same, and the term of the entry before the first
+_ENTRIES_HEADER: Final = struct.Struct("<BQQIIQ")  # kind, replica, first index, count, bytes of data, previous term
 _ENDS_HEADER: Final = struct.Struct("<BI")  # kind, replicas
 _LOG_END: Final = struct.Struct("<QQQ")  # replica, term, index
 _ENTRY: Final = struct.Struct("<QBI")  # term, kind, length
@@ -258,8 +255,8 @@ class Entries:
     """crc32c of each entry's data."""
     offset: int
     """Of the first entry's data, in the segment's file; the others follow without gaps."""
-    previous_term: Term | None = None
-    """Of the entry before the first, where the record says it."""
+    previous_term: Term
+    """The term of the entry before the first."""
     remnant: bool = False
     """Moved entries that are not in the log: they lie behind a gap."""
 
@@ -362,20 +359,14 @@ class BatchBuilder:
         replica: ReplicaId,
         entries: Sequence[Entry],
         *,
+        previous_term: Term,
         moved: bool = False,
-        previous_term: Term | None = None,
         remnant: bool = False,
     ) -> int:
         """Returns where the first entry's data will lie, relative to the batch."""
         data_bytes = data_bytes_of(entries)
-        if previous_term is None:
-            header = _ENTRIES_HEADER.pack(
-                _MOVED if moved else _ENTRIES, replica, entries[0].index, len(entries), data_bytes
-            )
-        else:
-            kind = _REMNANT if remnant else _LINKED_MOVED if moved else _LINKED
-            header = _LINKED_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes, previous_term)
-        self._add(header)
+        kind = _REMNANT if remnant else _MOVED if moved else _ENTRIES
+        self._add(_ENTRIES_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes, previous_term))
         for entry in entries:
             self._add(_ENTRY.pack(entry.term, entry.kind, len(entry.data)))
         for entry in entries:
@@ -464,7 +455,7 @@ def decode_records(content: bytes, batch: BatchHeader, path: str) -> list[Record
 def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
     kind = content[at]
     match kind:
-        case 1 | 2 | 9 | 10 | 11:
+        case 1 | 2 | 9:
             return _decode_entries(content, at)
         case 3:
             _, replica, index, term, length = _SNAPSHOT_HEADER.unpack_from(content, at)
@@ -485,7 +476,7 @@ def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
         case 8:
             _, first_segment = _RENOUNCE_RECORD.unpack_from(content, at)
             return Renounce(first_segment), at + _RENOUNCE_RECORD.size
-        case 12:
+        case 10:
             start = at + _ENDS_HEADER.size
             end = start + _ENDS_HEADER.unpack_from(content, at)[1] * END_BYTES
             return Ends(content[start:end]), end
@@ -494,9 +485,8 @@ def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
 
 
 def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
-    header = _LINKED_HEADER if content[at] >= _LINKED else _ENTRIES_HEADER
-    kind, replica, first_index, count, data_bytes, *link = header.unpack_from(content, at)
-    heads_at = at + header.size
+    kind, replica, first_index, count, data_bytes, previous_term = _ENTRIES_HEADER.unpack_from(content, at)
+    heads_at = at + _ENTRIES_HEADER.size
     data_at = heads_at + count * _ENTRY.size
     heads = list(_ENTRY.iter_unpack(content[heads_at:data_at]))
     lengths = [head[2] for head in heads]
@@ -510,13 +500,13 @@ def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
     entries = Entries(
         replica=ReplicaId(replica),
         first_index=Index(first_index),
-        moved=kind not in (_ENTRIES, _LINKED),
+        moved=kind != _ENTRIES,
         terms=[head[0] for head in heads],
         kinds=[head[1] for head in heads],
         lengths=lengths,
         crcs=crcs,
         offset=data_at,
-        previous_term=Term(link[0]) if link else None,
+        previous_term=Term(previous_term),
         remnant=kind == _REMNANT,
     )
     return entries, start

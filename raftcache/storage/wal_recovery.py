@@ -104,14 +104,6 @@ class Scanned:
             return None
         return found[1][0], found[0]
 
-    def has_unlinked_entries(self) -> bool:
-        """Whether its first entries were written below the feature level `REPAIR`."""
-        for _, records in self.batches.values():
-            for record in records:
-                if isinstance(record, Entries):
-                    return record.previous_term is None
-        return False
-
 
 @dataclass(slots=True)
 class Recovered:
@@ -181,11 +173,10 @@ def recover(scanned: dict[int, Scanned], directory: str, *, watermark: Position,
     return recovered
 
 
-def scan(segment: Segment, *, cluster: ClusterId, node: NodeId, tolerant: bool) -> Scanned:
-    """Read one segment from the disk.
+def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> Scanned:
+    """Read one segment from the disk. Pages that the disk cannot read count as damaged.
 
     Raises:
-        Corruption: the disk cannot read it. If `tolerant`, such pages count as damaged instead.
         IdentityMismatch, UnsupportedVersion: it is another node's, or a newer release's.
     """
     path, number, readable = segment.path, segment.number, True
@@ -195,8 +186,6 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId, tolerant: bool) 
     except OSError as error:
         if error.errno != errno.EIO:
             raise
-        if not tolerant:
-            raise Corruption(f"{path} cannot be read: {error.strerror}. {ADVICE}", metadata={"file": path}) from error
         pages = [_read_page(segment, start) for start in range(0, segment.size, PAGE_BYTES)]
         content, readable = b"".join([page or b"\xff" * PAGE_BYTES for page in pages]), all(pages)
     header = content[:SEGMENT_HEADER_BYTES]

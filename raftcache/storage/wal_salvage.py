@@ -92,20 +92,13 @@ class _Tree:
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
     entries: dict[LogEnd, _Found] = field(default_factory=dict)
-    terms: dict[Index, Term] = field(default_factory=dict)
-    """What was written since the last gap."""
 
     def add(self, record: Entries, segment: int) -> LogEnd:
         """Returns the last entry of the record."""
-        before, term = Index(record.first_index - 1), record.previous_term
-        if term is None:
-            # Written below the feature level. The entry's own term is a safe guess: it is right, or no such entry exists.
-            term = self.start[0] if before == self.start[1] else self.terms.get(before, Term(record.terms[0]))
-        previous, offset = (term, before), record.offset
+        previous, offset = (record.previous_term, Index(record.first_index - 1)), record.offset
         for place, length in enumerate(record.lengths):
             entry = (Term(record.terms[place]), Index(record.first_index + place))
             self.entries[entry] = _Found(previous, record, segment, offset)
-            self.terms[entry[1]] = entry[0]
             previous, offset = entry, offset + length
         return previous
 
@@ -172,16 +165,13 @@ class _Salvage:
             self._suspect(max(recovered.end, self._watermark))
             if not self._ledger.closed and not _ends_visibly(self._scanned, max(recovered.end, self._watermark)):
                 recovered.tail_lost = True
-                self._on_gap()
+                self._certain.clear()
         # Positions never go back, and no number names a second file.
         recovered.end = max(recovered.end, self._watermark)
         recovered.number_max = max([place_of(recovered.end)[0], *self._scanned])
         for number, found in self._scanned.items():
             for record in found.strays:
-                tree = self._tree(record.replica)
-                # Nothing is known of what was written before it.
-                tree.terms.clear()
-                tree.add(record, number)
+                self._tree(record.replica).add(record, number)
                 recovered.segments[number] = found.segment
             # After a lost tail the log goes on from the last sound batch, so later starts see no gap there.
             if not _is_blank(found.segment, max(found.segment.used, SEGMENT_HEADER_BYTES)):
@@ -228,18 +218,13 @@ class _Salvage:
         if self._table.watermark < continues:
             self._read_ledger()
         if not follows:
-            self._on_gap()
+            self._certain.clear()
             self._suspect(continues)
             if position > position_of(self._first, SEGMENT_HEADER_BYTES):
                 self._report(continues)
         if self._table.watermark <= position:
             self._read_ledger()
         return True
-
-    def _on_gap(self) -> None:
-        self._certain.clear()
-        for tree in self._trees.values():
-            tree.terms.clear()
 
     def _suspect(self, upto: Position) -> None:
         """Notes the segments of the gap between the last batch and `upto`, renounced ones too."""

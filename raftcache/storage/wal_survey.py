@@ -30,8 +30,6 @@ class Survey:
         self.damage = recovered.damage
         self.hard_states = None if table is None else table.states
         """None: both copies are unusable."""
-        self.repairs = table is not None and table.ledger is not None
-        """Whether a node would start on damaged segments, and repair them."""
         self._scanned = scanned
 
     def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[Entry]:
@@ -71,7 +69,7 @@ def survey(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> S
     except Corruption:
         bad_copies = list(hard_state_paths(directory))
     scanned = {
-        number: scan(open_segment(disk, directory, number, node=node), cluster=cluster, node=node, tolerant=True)
+        number: scan(open_segment(disk, directory, number, node=node), cluster=cluster, node=node)
         for number in segment_numbers(disk, directory)
     }
     recovered = recover_or_salvage(scanned, directory, table or HardStateTable(0, NOWHERE_YET, {}), RecentEntries(0))

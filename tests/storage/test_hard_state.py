@@ -190,7 +190,7 @@ def test_files_of_another_node_or_a_newer_release_are_refused() -> None:
     with pytest.raises(IdentityMismatch):
         open_files(disk, directory, cluster=ClusterId(12))
     for path in hard_state_paths(directory):
-        flip(disk, path, 8, 1)
+        flip(disk, path, 8, 0)
     with pytest.raises(UnsupportedVersion):
         open_files(disk, directory)
 

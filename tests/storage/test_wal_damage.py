@@ -47,6 +47,11 @@ def used_bytes(machine: Machine, path: str) -> int:
     return offset
 
 
+def damaged_files(machine: Machine) -> list[str]:
+    """Opens the log, and returns the files in which it reports damage."""
+    return [damage.path for damage in machine.open().damage]
+
+
 def filled_machine(seed: int) -> Machine:
     """A log of several segments after a random workload, cleanly closed (so that all of it is vouched for)."""
     machine = simulated_machine(seed)
@@ -61,26 +66,24 @@ def filled_machine(seed: int) -> Machine:
 @given(
     seed=st.integers(0, 7), place=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7), which=st.floats(0, 0.999)
 )
-def test_any_flipped_bit_before_the_watermark_is_refused(seed: int, place: float, bit: int, which: float) -> None:
-    """Whatever bit of a header or a synced batch flips, the log does not open, and says which file is damaged."""
+def test_any_flipped_bit_before_the_watermark_is_found(seed: int, place: float, bit: int, which: float) -> None:
+    """Whatever bit of a header or a synced batch flips, the log says which file is damaged."""
     machine = filled_machine(seed)
     paths = machine.segment_paths()
     # A spare has nothing that was synced; the others are all needed or they would have been deleted.
     paths = [path for path in paths if used_bytes(machine, path) > SEGMENT_HEADER_BYTES]
     path = paths[int(which * len(paths))]
     disk_of(machine).flip_bit(path, int(place * used_bytes(machine, path)), bit)
-    with pytest.raises(Corruption) as caught:
-        machine.open()
-    assert "file" in caught.value.metadata
-    assert "refuses to start" in caught.value.message
+    assert path in damaged_files(machine)
 
 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 7), where=st.randoms(use_true_random=False))
-def test_damage_anywhere_gives_the_log_or_an_error_never_a_shorter_log(seed: int, where: Random) -> None:
-    """Zeroed pages, copied pages, cut and swapped files: the log opens with everything, or not at all."""
+def test_damage_anywhere_gives_the_log_or_a_floor_never_a_silently_shorter_log(seed: int, where: Random) -> None:
+    """Zeroed pages, copied pages, cut and swapped files: a log opens with everything, or knows that it lacks entries."""
     machine = filled_machine(seed)
-    expected = state_of(machine.open())
+    before = machine.open()
+    expected, ends = state_of(before), {replica: before.log(replica).end() for replica in before.replicas()}
     paths = machine.segment_paths()
     path = where.choice(paths)
     content = bytearray(machine.read(path))
@@ -106,7 +109,11 @@ def test_damage_anywhere_gives_the_log_or_an_error_never_a_shorter_log(seed: int
         wal = machine.open()
     except RaftCacheError:
         return
-    assert state_of(wal) == expected
+    floors = {replica: floor for replica in wal.replicas() if (floor := wal.floor(replica))}
+    if not wal.damage and not floors:
+        assert expected == state_of(wal)
+    for replica, end in ends.items():
+        assert end <= floors.get(replica, wal.log(replica).end())
 
 
 @pytest.mark.parametrize("on", ["os", "simulated"])
@@ -218,8 +225,7 @@ def test_marking_the_log_synced_closes_the_gap_at_the_tail() -> None:
     assert disk_of(machine).operations == operations
     content = machine.read(path)
     disk_of(machine).damage(path, content[:start].ljust(len(content), b"\0"))
-    with pytest.raises(Corruption, match="proven to have been on the disk"):
-        machine.open()
+    assert [path] == damaged_files(machine)
 
 
 def test_a_save_of_the_hard_state_vouches_for_the_log() -> None:
@@ -232,13 +238,12 @@ def test_a_save_of_the_hard_state_vouches_for_the_log() -> None:
     wal.write([write(1, entries(1, 5), hard_state=HardState(Term(1), R1))])
     wal.sync()
     disk_of(machine).flip_bit(path, start + 40, 1)
-    with pytest.raises(Corruption):
-        machine.open()
+    assert [path] == damaged_files(machine)
 
 
 @pytest.mark.parametrize("which", [0, 1, -1])
-def test_a_missing_segment_is_refused(which: int) -> None:
-    """The first, a middle or the newest segment is gone: the log does not open, and names the file or the directory."""
+def test_a_missing_segment_is_found(which: int) -> None:
+    """The first, a middle or the newest segment is gone: the log names the file, and knows how far it reached."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -249,15 +254,14 @@ def test_a_missing_segment_is_refused(which: int) -> None:
     paths = machine.segment_paths()
     assert len(paths) >= 3
     machine.disk.unlink(paths[which])
-    with pytest.raises(Corruption) as caught:
-        machine.open()
-    assert caught.value.metadata["file"] == paths[which]
-    assert "is missing" in caught.value.message
+    wal = machine.open()
+    assert [paths[which]] == [damage.path for damage in wal.damage]
+    assert (1, 100) == wal.floor(R1)
 
 
 def test_a_lost_log_is_refused_however_much_is_missing() -> None:
-    """All segments gone, or the hard state, or both: none of it passes for a new log once there was one."""
-    for lost in (".wal", "hard_state", ""):
+    """The hard state is gone, or the segments too: none of it passes for a new log once there was one."""
+    for lost in ("hard_state", ""):
         machine = simulated_machine()
         wal = machine.open()
         wal.create(R1, ShardId(0), None)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.errors import Corruption, StorageFull
+from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import HardState
 from raftcache.storage.disk import OsDisk, exit_process
@@ -241,14 +241,13 @@ def test_a_log_that_filled_its_disk_opens_again_and_again() -> None:
 
 
 def test_a_segment_that_cannot_be_read_is_named_when_the_log_opens() -> None:
-    """A bad sector is damage like any other: the file, and what to do, and not a fatal error without either."""
+    """A bad sector is damage like any other, and no fatal error."""
     machine = simulated_machine()
     started(machine).close()
     (path,) = machine.segment_paths()
-    disk_of(machine).inject("pread", errno.EIO, path_part=".wal")
-    with pytest.raises(Corruption, match=r"cannot be read.*put it back") as caught:
-        machine.open()
-    assert {"file": path} == caught.value.metadata
+    for _ in ("the whole file", "its first page"):
+        disk_of(machine).inject("pread", errno.EIO, path_part=".wal")
+    assert {path} == {damage.path for damage in machine.open().damage}
 
 
 def test_recovery_syncs_before_it_believes() -> None:

@@ -13,6 +13,7 @@ from raftcache.raft.mending import OPEN_END
 from raftcache.raft.messages import Entry, HardState
 from raftcache.storage.disk import write_file_atomically
 from raftcache.storage.hard_state import hard_state_paths
+from raftcache.storage.segment import Damage
 from raftcache.storage.wal import MOVED_BATCH_BYTES_MAX, ReplicaLog, Wal, WalConfig
 from raftcache.storage.wal_survey import survey
 from tests.simulation.disk import SimulatedCrash
@@ -26,7 +27,6 @@ def logged(last: int = 9) -> tuple[Machine, Wal]:
     """One replica has the entries 1 to `last`, each in a batch of its own. The other has none."""
     machine = simulated_machine()
     wal = machine.open()
-    wal.enable_repair()
     for replica in (BUSY, IDLE):
         wal.create(replica, ShardId(replica), None)
         wal.write([write(replica, [], hard_state=HardState(Term(3)))])
@@ -159,34 +159,13 @@ def test_an_unreadable_page_costs_only_its_entries() -> None:
     assert ([[], [7, 8, 9, 10, 11, 12]], (1, 12)) == shape(machine.open())
 
 
-@pytest.mark.parametrize("restart", [False, True])
-def test_entries_from_before_the_feature_level_are_written_again_with_their_predecessors(restart: bool) -> None:
-    """Otherwise the first entry of a term joins nothing after a gap, even if the gap held only another replica's entries."""
-    machine = simulated_machine()
-    wal = machine.open()
-    for replica in (BUSY, IDLE):
-        wal.create(replica, ShardId(replica), None)
-    wal.write([write(IDLE, entries(1, 3))])
-    wal.write([write(BUSY, entries(1, 2, 1, 500))])
-    wal.write([write(IDLE, entries(3, 5, 2)), write(BUSY, [], compact_to=1)])
-    wal.enable_repair()
-    wal = machine.open() if restart else wal
-    vacate(wal)
-    append(wal, 2, 5)
-    for path in machine.segment_paths():
-        machine.overwrite(path, machine.read(path).replace(b"xx", b"xy", 1))
-    wal = machine.open()
-    assert wal.damage
-    assert ((2, 4), None) == (wal.log(IDLE).end(), wal.floor(IDLE))
-
-
 def test_a_flipped_bit_in_moved_entries_costs_few_of_them() -> None:
     """One step of vacating writes many batches."""
     machine = simulated_machine(config=WalConfig(segment_bytes=128 << 10))
     wal = machine.open()
     wal.create(BUSY, ShardId(1), None)
     wal.write([write(BUSY, entries(1, 151, 1, 500))])
-    wal.enable_repair()
+    wal.condemn(1, Damage(machine.segment_paths()[0], 0, "a scrub has found damage"))
     vacate(wal)
     machine.flip(*place(machine, 70))
     wal = machine.open()
