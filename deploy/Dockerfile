@@ -21,13 +21,15 @@ FROM python:3.12-slim-bookworm
 RUN useradd --system --uid 10001 --home-dir /var/lib/raftcache --shell /usr/sbin/nologin raftcache \
     && install -d -o 10001 -g 10001 -m 0700 /var/lib/raftcache
 COPY --from=build /opt/raftcache /opt/raftcache
+# STATE_DIRECTORY is the default of node.data_dir, which a settings file may change.
 ENV PATH=/opt/raftcache/bin:$PATH \
     PYTHONUNBUFFERED=1 \
-    RAFTCACHE_NODE__DATA_DIR=/var/lib/raftcache
+    STATE_DIRECTORY=/var/lib/raftcache
 USER 10001:10001
 VOLUME /var/lib/raftcache
 # Clients, nodes, operators. By default they listen on loopback: set RAFTCACHE_LISTEN__* and either certificates
 # (RAFTCACHE_TLS__*) or, in a network of your own, RAFTCACHE_TLS__INSECURE=true. See compose.yaml.
+# Mount the directory of the certificates, not single files: a file that is replaced on the host stays old in a container.
 # With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM

@@ -9,7 +9,8 @@ Rules of this file:
 - no clocks, no network, no name resolution. Certificates are opened where they are used.
 
 Environment variables are `RAFTCACHE_SECTION__KEY` with two underscores. Those with a single one (`RAFTCACHE_ENDPOINTS`) are
-the client's and not looked at.
+the client's and not looked at. `STATE_DIRECTORY`, which systemd and the container image set, only replaces the default of
+`node.data_dir`.
 """
 
 import difflib
@@ -59,6 +60,8 @@ def load(
     """
     found: dict[tuple[str, str], Found] = {}
     # Later sources win.
+    if state_directory := (environ or {}).get("STATE_DIRECTORY", "").partition(":")[0]:
+        found["node", "data_dir"] = Found(state_directory, "environment variable STATE_DIRECTORY")
     if path is not None:
         found.update(_from_file(path))
     found.update(_from_environment(environ or {}))

@@ -131,7 +131,8 @@ class Node:
     data_dir: str = _text(
         "raftcache-data",
         about="Everything the node keeps on disk; on a local file system.\n"
-        "Relative paths start at the working directory.",
+        "Relative paths start at the working directory. Under systemd and in the container image the default is\n"
+        "$STATE_DIRECTORY, which is /var/lib/raftcache.",
     )
     processes: str = _count_or_auto(
         "1",

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ BIN = Path(sys.executable).parent
 UNIT = DEPLOY / "raftcache.service"
 
 # What Docker Compose and the image set for every node.
-IMAGE = {"RAFTCACHE_NODE__DATA_DIR": "/var/lib/raftcache"}
+IMAGE = {"STATE_DIRECTORY": "/var/lib/raftcache"}
 
 
 def run(*command: str | Path) -> str:
@@ -67,6 +68,56 @@ def test_the_unit_speaks_of_readiness_exactly_if_the_server_does() -> None:
     servers = [path for path in (TOP / "raftcache" / "server").glob("*.py") if path.name != "systemd.py"]
     told = any(re.search(r"import systemd|server\.systemd|systemd\.notify", path.read_text()) for path in servers)
     assert told == ("Type=notify" in UNIT.read_text()), "set Type=notify and WatchdogSec= in deploy/raftcache.service"
+
+
+def directives_of_the_unit() -> dict[str, list[str]]:
+    """The values of each directive."""
+    found: dict[str, list[str]] = {}
+    for name, value in re.findall(r"^(\w+)=(.*)$", UNIT.read_text(), flags=re.MULTILINE):
+        found.setdefault(name, []).append(value)
+    return found
+
+
+def environment_of_the_unit() -> dict[str, str]:
+    """The variables that systemd gives the node (systemd.exec(5)), as far as they concern its settings."""
+    unit = directives_of_the_unit()
+    given = dict(line.replace("%S", "/var/lib").split("=", 1) for line in unit["Environment"])
+    return given | {"STATE_DIRECTORY": f"/var/lib/{unit['StateDirectory'][0]}"}
+
+
+def environment_of_the_image() -> dict[str, str]:
+    """The variables that the last stage of the Dockerfile sets."""
+    stage = (DEPLOY / "Dockerfile").read_text().rpartition("\nFROM ")[2].replace("\\\n", "")
+    return dict(word.split("=", 1) for line in re.findall(r"^ENV (.*)", stage, re.MULTILINE) for word in line.split())
+
+
+@pytest.mark.parametrize("environment", [environment_of_the_unit, environment_of_the_image])
+def test_the_settings_file_outranks_the_defaults_of_unit_and_image(
+    environment: Callable[[], dict[str, str]], tmp_path: Path
+) -> None:
+    """A variable RAFTCACHE_SECTION__KEY would silently win over what the operator has written."""
+    settings = tmp_path / "raftcache.toml"
+    settings.write_text('[node]\ndata_dir = "/mnt/ssd/raftcache"\n')
+    assert load(path=settings) == load(path=settings, environ=environment())
+    assert "/var/lib/raftcache" == load(environ=environment()).node.data_dir
+    assert [] == [name for name in environment() if name.startswith("RAFTCACHE_")]
+
+
+def test_the_unit_can_use_files_that_the_operator_gives_to_its_user() -> None:
+    """A dynamic user can own no data directory and read no key, and credentials are copied only once, at the start."""
+    unit = directives_of_the_unit()
+    assert (["raftcache"], ["full"]) == (unit.get("User"), unit["ProtectSystem"])
+    assert set() == {"DynamicUser", "LoadCredential"} & unit.keys()
+    assert "useradd --system" in UNIT.read_text()
+
+
+def test_pods_see_a_renewed_secret() -> None:
+    """Kubernetes updates a Secret's files only where the whole volume is mounted, without `subPath`."""
+    documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "cluster.yaml").read_text())
+    (pod,) = [each["spec"]["template"]["spec"] for each in documents if each["kind"] == "StatefulSet"]
+    (secret,) = [volume["name"] for volume in pod["volumes"] if "secret" in volume]
+    mounts = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == secret]
+    assert [{"name": secret, "mountPath": "/etc/raftcache"}] == mounts
 
 
 def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:
