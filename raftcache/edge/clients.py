@@ -31,7 +31,7 @@ REFUSED_AT_ONCE_MAX: Final = 32
 """Connections beyond a limit that are told so, for a second each. The rest is cut off."""
 AGE_SPREAD: Final = 16
 """Connections that began together end in as many groups, over a tenth of their age."""
-TLS_HANDSHAKES_MAX: Final = 64
+TLS_HANDSHAKES_MAX: Final = 48
 """In progress at once, at one port. Each takes 1 to 2 ms of CPU time, and a round trip: more of them would mostly wait for each
 other."""
 TLS_HANDSHAKE_SECONDS: Final = 5.0

@@ -4,8 +4,11 @@ The event loop's own server drops a failed handshake without a word: the log has
 connection. Here the node learns whose certificate it refused, and the other side gets OpenSSL's alert, which says why.
 
 Rules of this file:
-- the owner gets a connection when its handshake is done. At most `handshakes_max` are in progress, so that half-open connections
-  use up neither files nor memory. Further ones wait in the kernel's queue; while they wait, slow handshakes are cut off;
+- the owner gets a connection when its handshake is done. At most `handshakes_max` are in progress and `WAITING_MAX` wait, so that
+  half-open connections use up neither files nor memory;
+- a handshake begins only when the first TLS record has arrived whole. Connections that send less cannot keep others out;
+- hosts share the places. The next handshake goes to the host with the fewest, and the host with the most waiting connections loses
+  one first. While connections wait, slow handshakes are cut off;
 - `context` may be replaced at any time: later connections see the new certificates, established ones stay;
 - established connections have no extra cost.
 """
@@ -13,7 +16,9 @@ Rules of this file:
 import asyncio
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Self
 
 from raftcache.addresses import format_address
@@ -23,6 +28,12 @@ SILENT_SECONDS = 10
 """Who connects and says nothing stays in the kernel for about so long, beside the queue of those who speak."""
 CROWDED_SECONDS = 1.0
 """For a handshake while others wait for its place. It takes one round trip (RFC 8446 §2), and a few ms of CPU time on each side."""
+WAITING_MAX = 16
+"""Accepted connections whose handshake has not begun. Each holds one file."""
+ACCEPTS_PER_TURN = 16
+"""Each may begin a handshake, which takes about a millisecond of CPU time."""
+LOOK_SECONDS = 0.1
+"""Between two looks for what takes too long, while connections wait."""
 FAREWELL_SECONDS = 1.0
 """For the other side to read why it was refused, and to hang up."""
 ACCEPT_RETRY_SECONDS = 1.0
@@ -33,6 +44,10 @@ OnRefused = Callable[[str, str, str], None]
 
 _CERTIFICATE = 11
 """RFC 8446 §4: the handshake message `certificate`."""
+_HANDSHAKE_RECORD = 22
+_RECORD_HEADER_BYTES = 5
+_RECORD_BYTES_MAX = 1 << 14
+"""RFC 8446 §5.1: a record's header has its type (1 byte), a version (2) and its length (2)."""
 
 
 class _Handshake(Handshake):
@@ -75,6 +90,20 @@ _ESTABLISHED = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 _ESTABLISHED.verify_mode = ssl.CERT_REQUIRED
 
 
+@dataclass(slots=True, eq=False)
+class _Arrival:
+    """An accepted connection, until its handshake has ended."""
+
+    connection: socket.socket
+    address: tuple[str, int]
+    since: float
+    """When it was accepted, and later when its handshake began, by the event loop's clock."""
+    awaited_bytes: int = 0
+    """How many bytes must have arrived before its handshake begins; 0 once they have."""
+    refused: bool = False
+    """Its handshake has failed, and it is being told why."""
+
+
 class TlsServer:
     """Accepts connections on sockets that listen; `make` makes the protocol of each whose handshake is done."""
 
@@ -87,19 +116,25 @@ class TlsServer:
         handshakes_max: int,
         handshake_seconds: float,
         on_refused: OnRefused,
+        sheds: bool = False,
     ) -> None:
-        """A handshake in progress holds two files."""
+        """A handshake in progress holds two files.
+
+        `sheds` decides what happens when too many connections are ready for a handshake. Without it they stay in the kernel's queue,
+        which suits bursts of clients. With it the excess is closed, so that no host has to wait in that queue behind another.
+        """
         self.context = context
         self._sockets = sockets
         self._make = make
         self._handshakes_max = handshakes_max
         self._handshake_seconds = handshake_seconds
         self._on_refused = on_refused
+        self._sheds = sheds
         self._loop = asyncio.get_running_loop()
-        self._handshakes: dict[asyncio.Task[None], float] = {}
-        """Those in progress, and when each began."""
-        self._making_room = False
-        self._closed = False
+        self._waiting: list[_Arrival] = []
+        """In the order of their arrival."""
+        self._handshakes: dict[asyncio.Task[None], _Arrival] = {}
+        self._looking = self._listening = self._closed = False
         for listening in sockets:
             listening.setblocking(False)
             if hasattr(socket, "TCP_DEFER_ACCEPT"):  # Linux; a TLS client always speaks first
@@ -112,20 +147,28 @@ class TlsServer:
         self._pause()
         for listening in self._sockets:
             listening.close()
+        for arrival in list(self._waiting):
+            self._drop(arrival)
         for task in self._handshakes:
             task.cancel()
 
     def _listen(self) -> None:
-        if not self._closed:
+        if not (self._listening or self._closed):
+            self._listening = True
             for listening in self._sockets:
                 self._loop.add_reader(listening, self._accept, listening)
 
     def _pause(self) -> None:
-        for listening in self._sockets:
-            self._loop.remove_reader(listening)
+        if self._listening:
+            self._listening = False
+            for listening in self._sockets:
+                self._loop.remove_reader(listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        while len(self._handshakes) < self._handshakes_max:
+        for _ in range(ACCEPTS_PER_TURN):
+            if len(self._waiting) >= WAITING_MAX and not self._drop_one():
+                self._pause()
+                return
             try:
                 arrived, address = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -136,41 +179,90 @@ class TlsServer:
                 self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
                 return
             arrived.setblocking(False)
-            # No TaskGroup: a server has nobody who would wait for it. The tasks are named, held here, and end with `close`.
-            task = self._loop.create_task(self._shake_hands(arrived, address), name="tls-handshake")
-            self._handshakes[task] = self._loop.time()
-            task.add_done_callback(self._on_done)
-        self._pause()
-        if not self._making_room:
-            self._making_room = True
-            self._loop.call_later(CROWDED_SECONDS, self._make_room)
+            self._waiting.append(_Arrival(arrived, address[:2], self._loop.time()))
+            self._peek(self._waiting[-1])
 
-    def _make_room(self) -> None:
-        self._making_room = len(self._handshakes) >= self._handshakes_max and not self._closed
-        if self._making_room:
-            latest = self._loop.time() - CROWDED_SECONDS
-            for task, began in self._handshakes.items():
-                if began <= latest:
-                    task.cancel()
-            self._loop.call_later(CROWDED_SECONDS, self._make_room)
+    def _peek(self, arrival: _Arrival) -> None:
+        """Looks at what has arrived, without reading it, and waits for more unless the first record is whole."""
+        connection = arrival.connection
+        try:
+            data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
+        except OSError:  # Nothing has arrived, or the connection was reset. The latter shows at the next look.
+            data = b""
+        if len(data) < arrival.awaited_bytes:
+            # The kernel reports a socket with less than its low-water mark only if the other side has hung up.
+            self._drop(arrival)
+            return
+        needed = _first_record_bytes(data)
+        arrival.awaited_bytes = needed if len(data) < needed else 0
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, max(1, arrival.awaited_bytes))
+        if arrival.awaited_bytes:
+            self._loop.add_reader(connection.fileno(), self._peek, arrival)
+        else:
+            self._loop.remove_reader(connection.fileno())
+        self._begin_handshakes()
+
+    def _drop_one(self) -> bool:
+        """Closes a waiting connection of the host that has the most. Returns False if none may be closed."""
+        silent = [arrival for arrival in self._waiting if arrival.awaited_bytes]
+        # A few are normal, because a first record may take two packets.
+        candidates = silent if len(silent) >= WAITING_MAX // 2 else self._waiting if self._sheds else []
+        if candidates:
+            counts = Counter(arrival.address[0] for arrival in candidates)
+            self._drop(max(candidates, key=lambda arrival: counts[arrival.address[0]]))
+        return bool(candidates)
+
+    def _drop(self, arrival: _Arrival) -> None:
+        self._waiting.remove(arrival)
+        self._loop.remove_reader(arrival.connection.fileno())
+        arrival.connection.close()
+        self._listen()
+
+    def _begin_handshakes(self) -> None:
+        """Gives the free places to connections that are ready. If some are left waiting, refused connections give up theirs."""
+        ready = [arrival for arrival in self._waiting if not arrival.awaited_bytes]
+        while ready and len(self._handshakes) < self._handshakes_max:
+            counts = Counter(arrival.address[0] for arrival in self._handshakes.values())
+            arrival = min(ready, key=lambda arrival: counts[arrival.address[0]])
+            ready.remove(arrival)
+            self._waiting.remove(arrival)
+            arrival.since = self._loop.time()
+            # No TaskGroup: a server has nobody who would wait for it. The tasks are named, held here, and end with `close`.
+            task = self._loop.create_task(self._shake_hands(arrival), name="tls-handshake")
+            self._handshakes[task] = arrival
+            task.add_done_callback(self._on_done)
+            self._listen()
+        for task, arrival in self._handshakes.items() if ready else ():
+            if arrival.refused or self._loop.time() - arrival.since >= CROWDED_SECONDS:
+                task.cancel()
+        if self._waiting and not self._looking:
+            self._looking = True
+            self._loop.call_later(LOOK_SECONDS, self._look)
+
+    def _look(self) -> None:
+        self._looking = False
+        for arrival in list(self._waiting):
+            if arrival.awaited_bytes and self._loop.time() - arrival.since >= self._handshake_seconds:
+                self._drop(arrival)
+        self._begin_handshakes()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
-        if len(self._handshakes) == self._handshakes_max:
-            self._listen()
         del self._handshakes[task]
+        self._begin_handshakes()
 
-    async def _shake_hands(self, arrived: socket.socket, address: tuple[str, int]) -> None:
+    async def _shake_hands(self, arrival: _Arrival) -> None:
         # A second descriptor: the loop closes its own when the handshake fails, before the other side was told why.
-        with arrived.dup() as door:
+        with arrival.connection.dup() as door:
             try:
                 await self._loop.connect_accepted_socket(
-                    self._make, arrived, ssl=self.context, ssl_handshake_timeout=self._handshake_seconds
+                    self._make, arrival.connection, ssl=self.context, ssl_handshake_timeout=self._handshake_seconds
                 )
             except ssl.SSLEOFError:
                 return
             except ssl.SSLError as error:
+                arrival.refused = True
                 certificate = described(getattr(error, "certificate", b""))
-                self._on_refused(format_address(address[:2]), certificate, reason_of(error))
+                self._on_refused(format_address(arrival.address), certificate, reason_of(error))
                 await self._say_why(door, alert_of(error))
             except OSError:
                 return  # it hung up, or took too long
@@ -185,6 +277,13 @@ class TlsServer:
                     pass
         except OSError:  # TimeoutError is one
             return
+
+
+def _first_record_bytes(data: bytes) -> int:
+    """How many bytes OpenSSL needs to answer a connection that begins with `data`. What is not TLS is refused by its header."""
+    size = int.from_bytes(data[3:_RECORD_HEADER_BYTES])
+    is_handshake = len(data) >= _RECORD_HEADER_BYTES and data[0] == _HANDSHAKE_RECORD and size <= _RECORD_BYTES_MAX
+    return _RECORD_HEADER_BYTES + size if is_handshake else _RECORD_HEADER_BYTES
 
 
 def reason_of(error: ssl.SSLError) -> str:

@@ -155,14 +155,18 @@ async def test_a_refusal_is_told_to_both_sides() -> None:
     await bench.stop(0)
 
 
+STALLED_HANDSHAKE = b"\x16\x03\x01\x00\x01\x01"
+"""A whole TLS record with the first byte of a ClientHello."""
+
+
 async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the limit connections wait in the kernel, and come in when one of the silent ones is gone."""
+    """Beyond the limit connections wait, and come in when one of the silent ones is gone."""
     monkeypatch.setattr(clients, "TLS_HANDSHAKES_MAX", 2)
     server = Authority().issue("node.test")
     bench = await serving(tls=ClientPortTls(server.chain, server.key))
     silent = [await asyncio.open_connection("127.0.0.1", bench.port) for _ in range(2)]
     for _, writer in silent:
-        writer.write(b"\x16")  # a handshake begins so, and says no more
+        writer.write(STALLED_HANDSHAKE)
     async with asyncio.TaskGroup() as tasks:
         waiting = tasks.create_task(shown(bench.port))
         while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a set tells nobody
@@ -175,7 +179,7 @@ async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or a few connections that say one byte each would keep all clients waiting, for as long as somebody renews them."""
+    """Or a few connections that stall in their handshakes would keep all clients waiting, for as long as somebody renews them."""
     monkeypatch.setattr(clients, "TLS_HANDSHAKES_MAX", 2)
     monkeypatch.setattr(clients, "TLS_HANDSHAKE_SECONDS", 600)
     monkeypatch.setattr(tls_server, "CROWDED_SECONDS", 0.1)
@@ -183,7 +187,7 @@ async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.Monkey
     bench = await serving(tls=ClientPortTls(server.chain, server.key))
     silent = [await asyncio.open_connection("127.0.0.1", bench.port) for _ in range(2)]
     for _, writer in silent:
-        writer.write(b"\x16")
+        writer.write(STALLED_HANDSHAKE)
     async with asyncio.timeout(60):
         while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a dictionary tells nobody
             await asyncio.sleep(0)

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.edge import clients
 from raftcache.server import admin_http, open_files
-from raftcache.transport import accepted
+from raftcache.transport import accepted, tls_server
 from raftcache.transport.local_node import PeerSettings
 
 
@@ -40,4 +40,5 @@ def test_clients_leave_files_for_the_node_other_nodes_and_probes(monkeypatch: py
 def test_connections_of_others_are_counted() -> None:
     """What is kept for them is the sum of their own limits."""
     handshakes = clients.TLS_HANDSHAKES_MAX + accepted.TLS_HANDSHAKES_MAX
-    assert PeerSettings().accepted_max + admin_http.CONNECTIONS_MAX + 2 * handshakes == open_files.OTHERS_MAX
+    tls_files = 2 * handshakes + 2 * tls_server.WAITING_MAX
+    assert PeerSettings().accepted_max + admin_http.CONNECTIONS_MAX + tls_files == open_files.OTHERS_MAX
