@@ -16,6 +16,7 @@ Rules of this file:
   limits of the client ports (`edge/clients.py`);
 - one synchronous `asyncio.Protocol` per connection and no task: a request is answered inside `data_received`, or by a future.
   While an answer is being made or waits in the socket, further requests of that connection are not read;
+- all connections share one short time budget for each turn of the event loop. Requests beyond it wait, and are not read meanwhile;
 - a handler that raises is a bug: asyncio reports it and closes that connection, the server goes on.
 
 The syntax is RFC 9112's, read strictly: lines end in CRLF, no folded headers, one Host.
@@ -29,6 +30,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
+from raftcache.clock import NS_PER_MS, Clock, SystemClock
+from raftcache.time_budget import SharedBudget
+
 HEAD_BYTES_MAX = 8 * 1024
 """Request line and headers; nginx' default for a large header is 8 KiB. Probes send 200 bytes."""
 CONNECTIONS_MAX = 64
@@ -41,6 +45,8 @@ ANSWER_SECONDS_MAX = 30.0
 """For an answer to be made. Other nodes are given up after a few seconds."""
 IDLE_SECONDS_MAX = 75.0
 """Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
+BUDGET_NS = NS_PER_MS
+"""For one turn of the event loop. It allows one scrape or a dozen probes, and leaves most of the time to clients."""
 
 _FIRST_BYTE = re.compile(rb"[\r\nA-Za-z]")
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -146,8 +152,11 @@ class _Refused(Exception):
 class AdminServer:
     """Listens from `start` to `stop`."""
 
-    def __init__(self, pages: Site, *, connections_max: int = CONNECTIONS_MAX) -> None:
+    def __init__(self, pages: Site, *, connections_max: int = CONNECTIONS_MAX, clock: Clock | None = None) -> None:
         self.pages = pages
+        self.budget = SharedBudget(
+            clock or SystemClock(), lambda resume: asyncio.get_running_loop().call_soon(resume), BUDGET_NS
+        )
         self.connections: dict[_Connection, None] = {}
         """Whose last request (or beginning) is the oldest comes first."""
         self.connections_max = connections_max
@@ -241,13 +250,17 @@ class _Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        if self._closing or self._transport is None:
+        self._go_on()
+
+    # --- Ours ---
+
+    def _go_on(self) -> None:
+        """Reads and serves again, after the last answer was taken or the connection's turn has come."""
+        if self._closing or self._transport is None or self._transport.is_closing():
             return
         self._transport.resume_reading()
         self._wait_for_request()
         self._serve_buffered()
-
-    # --- Ours ---
 
     def abort(self) -> None:
         """Cut at once."""
@@ -273,10 +286,10 @@ class _Connection(asyncio.Protocol):
             self.abort()
 
     def _serve_buffered(self) -> None:
-        """Answer all complete requests that are here."""
+        """Answers the complete requests that are here, as far as the port's time budget goes."""
         assert self._transport is not None, "serving a closed connection"
         caller = (self._transport.get_extra_info("peername") or ("",))[0]
-        while self._buffer and not self._closing and not self._paused and self._waiting_for != "answer":
+        while self._buffer and not self._closing and not self._paused and self._waiting_for not in ("answer", "turn"):
             end = self._buffer.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
             if end < 0:
                 if len(self._buffer) >= HEAD_BYTES_MAX:
@@ -284,6 +297,11 @@ class _Connection(asyncio.Protocol):
                 elif not _FIRST_BYTE.match(self._buffer):
                     # Most often somebody's TLS handshake: tell at once, not when the time is up.
                     self._refuse(400, "this is not HTTP; the admin port speaks plain HTTP/1.1")
+                return
+            if self._server.budget.spent():
+                self._transport.pause_reading()
+                self._wait("turn", ANSWER_SECONDS_MAX)
+                self._server.budget.defer(self._go_on)
                 return
             head = bytes(self._buffer[:end])
             del self._buffer[: end + 4]

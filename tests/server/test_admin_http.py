@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftcache.server import admin_http
 from raftcache.server.admin_http import HEAD_BYTES_MAX, AdminServer, Check, Pages, _parse, _Refused
+from tests.simulation.clock import ManualClock
 
 
 @dataclass
@@ -89,6 +90,36 @@ async def running(*, connections_max: int = 64, metrics: bytes = b"up 1\n") -> A
     finally:
         await server.stop()
         await server.stop()
+
+
+async def test_pipelined_scrapes_get_one_answer_in_each_turn() -> None:
+    """However many requests several connections send at once, a turn of the event loop renders the metrics once, and all are answered."""
+    clock, loop = ManualClock(), asyncio.get_running_loop()
+    turn, turns_of_scrapes = 0, []
+
+    def count_turn() -> None:
+        nonlocal turn, counting
+        turn, counting = turn + 1, loop.call_soon(count_turn)
+
+    def slow_metrics(accept: str) -> tuple[str, bytes]:
+        clock.advance_ms(5)
+        turns_of_scrapes.append(turn)
+        return "text/plain", b"up 1\n"
+
+    server = AdminServer(Pages(metrics=slow_metrics, ready=list, version={}), clock=clock)
+    port = Port(server, await server.start("127.0.0.1", 0), [], [])
+    clients = [await port.open() for _ in range(3)]
+    counting = loop.call_soon(count_turn)
+    for client in clients:
+        client.send(b"HEAD /metrics HTTP/1.1\r\nHost: x\r\n\r\n" * 50)
+        client.writer.write_eof()
+    statuses = [(await client.response(head_only=True))[0] for client in clients for _ in range(50)]
+    counting.cancel()
+    for client in clients:
+        await client.close()
+    await server.stop()
+    assert [200] * 150 == statuses
+    assert 150 == len(set(turns_of_scrapes))
 
 
 async def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
