@@ -4,6 +4,7 @@ A node has one event loop. While it works for one client, it sends no heartbeat 
 amount a client chooses does one step, asks its budget whether it is spent, and if so leaves the rest for a later turn.
 
 - `TimeBudget` is for a component that does all its work of a turn in one function.
+- `WorkBudget` also ends when an amount of work is counted. That bounds memory, which time does not.
 - `SharedBudget` is for a component that the event loop calls many times in a turn, such as a port with many connections. A budget
   for each connection would not bound the turn.
 
@@ -40,6 +41,38 @@ class TimeBudget:
     def spent(self) -> bool:
         """Returns whether the time is used up. It reads the clock, which takes about 0.1 microseconds."""
         return self._clock.monotonic_ns() >= self._ends_ns
+
+
+class WorkBudget:
+    """A budget of time and of counted work for one turn. It is never spent before the turn's first step was charged."""
+
+    __slots__ = ("_begun", "_time", "_work", "_work_max")
+
+    def __init__(self, clock: Clock, work_max: int, budget_ns: int = TURN_BUDGET_NS) -> None:
+        """`work_max` is in the unit that the caller charges in."""
+        self._time = TimeBudget(clock, budget_ns)
+        self._work_max = work_max
+        self._work = 0
+        self._begun = False
+
+    def restart(self) -> None:
+        """Begins a new turn. Its time runs from the next call of `spent`."""
+        self._work, self._begun = 0, False
+
+    def charge(self, work: int) -> None:
+        """Counts the work of one step."""
+        self._work += work
+
+    def exhaust(self) -> None:
+        """Gives up the rest of this turn."""
+        self._work = self._work_max
+
+    def spent(self) -> bool:
+        """Returns whether the time or the work of this turn is used up."""
+        if not self._begun:
+            self._begun = True
+            self._time.restart()
+        return self._work >= self._work_max or (self._work > 0 and self._time.spent())
 
 
 class SharedBudget:

@@ -3,11 +3,13 @@
     machine.subscribe(on_changes)  ──►  on_changes(index, Changes)
 
 What a subscriber may rely on:
-- it is called once for each applied entry that changed keys, after the whole entry is applied, in the order of the log;
+- it is called once for each step of apply that changed keys, in the order of the log. A step is a whole entry, or a part of a costly
+  one that ends between two revisions;
 - the list has every change exactly once, whatever made it, in the order in which they were made. Revisions never fall;
   the changes of one transaction share a revision, and keep the order of its operations;
 - what was refused, or repeated under a session, changed nothing and is not in the list;
-- all replicas get the same lists. A replica that is replaced by a snapshot does not: it has a new `Machine`, without
+- the records that were replaced are there unless `Changes.lacks_records` is set;
+- all replicas get the same changes. A replica that is replaced by a snapshot does not: it has a new `Machine`, without
   subscribers. Subscribe again, and begin with the records as they are at its `applied_index`.
 
 A subscriber may read the machine. It must not write, alter the list, or raise: that is a bug, and stops the replica.
@@ -17,10 +19,15 @@ Without subscribers nothing is collected.
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import Final
 
 from raftcache.ids import Index, Revision
 from raftcache.kv.layout import data_prefix, decode_record
 from raftcache.kv.results import KeyEntry
+
+DATA_BYTES_MAX: Final = 72 << 20
+"""Beyond it a list keeps no more replaced records. The largest transaction has 32 MiB of them and writes 36 MiB. Only the end of a lease,
+whose keys may hold 256 MiB, and overwrites of values above the default limit can reach it."""
 
 
 class ChangeKind(IntEnum):
@@ -71,11 +78,15 @@ class Changes:
         self.news: list[bytes | None] = []
         self.data_bytes = 0
         """Of all keys and records."""
+        self.lacks_records = False
+        """Whether `olds` has None for records that existed, because they would have exceeded `DATA_BYTES_MAX`."""
 
     def add(
         self, kind: ChangeKind, namespace: int, key: bytes, revision: Revision, old: bytes | None, new: bytes | None
     ) -> None:
         """Appends one change."""
+        if self.data_bytes > DATA_BYTES_MAX and old is not None:
+            old, self.lacks_records = None, True
         self.kinds.append(kind)
         self.namespaces.append(namespace)
         self.keys.append(key)

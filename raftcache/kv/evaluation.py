@@ -3,13 +3,16 @@
 Rules of this file:
 - nothing is written before `commit`, and there only once the command can no longer be refused. So a refused
   command has changed nothing;
-- a command sees its own writes, sees no expired key, and reads no record twice.
+- a command sees its own writes, sees no expired key, and reads no record twice;
+- a command is refused as soon as the values that it has read exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas refuse it alike.
 """
 
+from raftcache.errors import BatchTooLarge
 from raftcache.ids import Revision
 from raftcache.kv import leases
 from raftcache.kv.key_table import KeyTable
 from raftcache.kv.lifetime import FOREVER, Lifetime, TtlKind, continued
+from raftcache.kv.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.kv.results import KeyEntry
 from raftcache.kv.slots import slot_of
 
@@ -28,6 +31,8 @@ class Evaluation:
         """Of the keys in `writes`, and of those that only get another lifetime."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """What was read."""
+        self._stored_bytes = 0
+        """Bytes of the values in `_stored`."""
         self._fence: tuple[bytes, int] | None = None
         """The fence that the command has passed, and its token."""
 
@@ -37,11 +42,18 @@ class Evaluation:
         return self.revision if self.writes else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
-        """The key as the command's next operation finds it."""
+        """The key as the command's next operation finds it. Raises: `BatchTooLarge` if the command has read too much."""
         if key in self._stored:
             entry = self._stored[key]
         else:
             entry = self._stored[key] = self._keys.get(key, self._namespace)
+            if entry is not None:
+                self._stored_bytes += len(entry.value)
+                if self._stored_bytes > COMMAND_VALUE_BYTES_CEILING:
+                    raise BatchTooLarge(
+                        f"the keys of the transaction hold more than {COMMAND_VALUE_BYTES_CEILING} bytes of values: "
+                        "split the transaction. Nothing was changed"
+                    )
         lifetime = self._lifetimes.get(key)
         if lifetime is None:
             return entry

@@ -24,7 +24,7 @@ from raftcache.kv.footprint import footprint, record_footprint
 from raftcache.kv.layout import (
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
-    HASH_BYTES,
+    LARGE_RECORD_BYTES,
     MORTAL,
     RECORD_BYTES_MIN,
     RECORD_HEAD,
@@ -36,10 +36,12 @@ from raftcache.kv.layout import (
     encode_lifetime,
     expiry_of,
     hash_of,
+    is_sealed,
     lease_of,
     seal,
 )
 from raftcache.kv.lifetime import FOREVER, Lifetime
+from raftcache.kv.limits import UPKEEP_RECORD_BYTES_MAX
 from raftcache.kv.memtable import Memtable
 from raftcache.kv.meta import Usage
 from raftcache.kv.namespaces import Eviction, Namespaces
@@ -48,6 +50,9 @@ from raftcache.kv.results import Failure, KeyEntry, PutManyResult
 from raftcache.kv.slot_order import IDLE_TICKS_MAX, SlotOrder
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import StateHash
+
+RECORD_WORK_BYTES: Final = 1 << 10
+"""What looking up or replacing a record counts for in `KeyTable.work_bytes`, beside its size: about a microsecond or two."""
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
@@ -100,6 +105,9 @@ class KeyTable:
         """Whether there are records in slots that the shard does not own, which scans must skip."""
         self.changes: Changes | None = None
         """Those of the entry that is being applied; None while nobody wants them."""
+        self.work_bytes = 0
+        """A running total of the bytes of records that were read or written, with `RECORD_WORK_BYTES` for each. A MiB of it takes
+        about a millisecond. It says when to pause between two commands, and decides no state."""
         self.audited_to = b""
         self.audited_sum = 0
         """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
@@ -134,6 +142,7 @@ class KeyTable:
         """The key, even if it is expired. Raises: as `get`."""
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
+        self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
         if record is None:
             self.fingerprints.check_absent(record_key)
             return None
@@ -155,6 +164,17 @@ class KeyTable:
         """Whether the key is expired and not removed yet. Raises: as `get`."""
         entry = self.stored(key, namespace)
         return entry is not None and self.if_alive(entry) is None
+
+    def within_one_step(self, keys: list[bytes], namespace: int) -> list[bytes]:
+        """Returns the first keys, each once, up to the one whose record reaches `UPKEEP_RECORD_BYTES_MAX` in total."""
+        prefix, size = data_prefix(namespace), 0
+        first: list[bytes] = []
+        for key in dict.fromkeys(keys):
+            if size >= UPKEEP_RECORD_BYTES_MAX:
+                break
+            size += len(self.records.get(prefix + key) or b"")
+            first.append(key)
+        return first
 
     def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
         """Of a key that is written now; 0: the write names no TTL, and gets its namespace's default."""
@@ -205,19 +225,23 @@ class KeyTable:
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
         """Remove keys, in order and at one revision, until the namespace fits into its share. Raises: as `get`.
 
-        A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one.
+        A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one. So do the keys
+        after the first `UPKEEP_RECORD_BYTES_MAX` of records.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
         needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
         share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
+        read_bytes = 0
         for key in keys:
-            if used.keys <= share.keys_max and used.record_bytes <= share.bytes_max:
+            fits = used.keys <= share.keys_max and used.record_bytes <= share.bytes_max
+            if fits or read_bytes >= UPKEEP_RECORD_BYTES_MAX:
                 return
             record_key = prefix + key
             old = self._verified(record_key)
             if old is None:
                 self.fingerprints.check_absent(record_key)
                 continue
+            read_bytes += len(old)
             expiry_ms = expiry_of(old)
             if _unpack_head(old)[3] <= chosen_at and not lease_of(old) and (expiry_ms or not needs_ttl):
                 self.revision = revision
@@ -302,7 +326,10 @@ class KeyTable:
                     created, writes = _unpack_past(old)
                     head = _pack_next_head(RECORD_VERSION, flags, created, revision, writes + 1)
                 body = head + after_head + value if flags else head + value
-                record = body + _digest(record_key + body, len(record_key))
+                if len(body) < LARGE_RECORD_BYTES:
+                    record = body + _digest(record_key + body, len(record_key))
+                else:
+                    record = seal(record_key, body)
                 self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
             if not together:
                 revision += 1
@@ -363,8 +390,8 @@ class KeyTable:
         if old is None:
             old = self.records.below(record_key)
             if old is not None:
-                sealed = _digest(record_key + old[:-HASH_BYTES], len(record_key))
-                if sealed != old[-HASH_BYTES:] or len(old) < RECORD_BYTES_MIN:
+                self.work_bytes += len(old)
+                if len(old) < RECORD_BYTES_MIN or not is_sealed(record_key, old):
                     raise damaged(record_key, old)
                 if old[0] != RECORD_VERSION or old[1] > MORTAL:
                     decode_record(record_key, old)  # Raises for a newer release's record.
@@ -409,6 +436,7 @@ class KeyTable:
         if self.audited_to and record_key < self.audited_to:
             self.audited_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
         self.records.set(record_key, new)
+        self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
             used.keys += added
             if namespace in self.slot_orders:

@@ -21,7 +21,7 @@ XXH3 finds damage; it is not built to withstand somebody who can choose records 
 from struct import Struct
 from typing import Final
 
-from xxhash import xxh3_64_digest
+from xxhash import xxh3_64, xxh3_64_digest
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.kv.lifetime import Lifetime
@@ -56,6 +56,8 @@ _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
 HASH_BYTES: Final = 8
 RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
+LARGE_RECORD_BYTES: Final = 16 << 10
+"""From this size on, hashing a record in place is faster than copying it behind its key first."""
 
 
 def table_end(table: bytes) -> bytes:
@@ -79,7 +81,22 @@ def digest_of(record_key: bytes, body: bytes) -> bytes:
 
     Seeded with the key's length: without it, a key and a body could trade bytes and hash alike.
     """
-    return xxh3_64_digest(record_key + body, len(record_key))
+    if len(body) < LARGE_RECORD_BYTES:
+        return xxh3_64_digest(record_key + body, len(record_key))
+    return _digest_in_place(record_key, memoryview(body))
+
+
+def _digest_in_place(record_key: bytes, body: memoryview) -> bytes:
+    digest = xxh3_64(record_key, len(record_key))
+    digest.update(body)
+    return digest.digest()
+
+
+def is_sealed(record_key: bytes, record: bytes) -> bool:
+    """Returns whether the record ends in the hash of its key and body."""
+    if len(record) < LARGE_RECORD_BYTES:
+        return record[-HASH_BYTES:] == xxh3_64_digest(record_key + record[:-HASH_BYTES], len(record_key))
+    return record[-HASH_BYTES:] == _digest_in_place(record_key, memoryview(record)[:-HASH_BYTES])
 
 
 def seal(record_key: bytes, body: bytes) -> bytes:
@@ -127,14 +144,13 @@ def newer(what: str, *, found: int, known: int) -> UnsupportedVersion:
 
 def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
     """A key as stored. Raises: `Corruption` for a damaged record, `UnsupportedVersion` for one of a newer release."""
-    body = unseal(record_key, record)
-    if len(body) < RECORD_HEAD.size:
+    if len(record) < RECORD_BYTES_MIN or not is_sealed(record_key, record):
         raise damaged(record_key, record)
-    version, flags, create_revision, mod_revision, writes = RECORD_HEAD.unpack_from(body)
+    version, flags, create_revision, mod_revision, writes = RECORD_HEAD.unpack_from(record)
     if version == RECORD_VERSION and not flags:
         return KeyEntry(
             record_key[DATA_PREFIX_BYTES:],
-            body[RECORD_HEAD.size :],
+            record[RECORD_HEAD.size : -HASH_BYTES],
             writes,
             create_revision,
             mod_revision,
@@ -144,8 +160,8 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
     form = _LIFETIMES.get(flags)
     if version != RECORD_VERSION or form is None or len(record) < RECORD_BYTES_MIN + form.size:
         raise damaged(record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote")
-    lifetime = form.unpack_from(body, RECORD_HEAD.size)
-    key, value = record_key[DATA_PREFIX_BYTES:], body[RECORD_HEAD.size + form.size :]
+    lifetime = form.unpack_from(record, RECORD_HEAD.size)
+    key, value = record_key[DATA_PREFIX_BYTES:], record[RECORD_HEAD.size + form.size : -HASH_BYTES]
     sliding_ms = lifetime[2] if flags & SLIDING else 0
     return KeyEntry(key, value, writes, create_revision, mod_revision, lifetime[0], lifetime[1], sliding_ms)
 

@@ -5,6 +5,9 @@ only when nothing can refuse it any more; a command that is refused changes noth
 equal on every replica. Around that stand the shard's revision, its clock, the slots it owns, its sessions, and the
 state hash, all of them functions of the log.
 
+A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two commands, and `resume`
+goes on. Where it pauses changes no result. Meanwhile the machine may be read, and shows the commands so far; it cannot be flushed.
+
 Rules of this file:
 - deterministic: no clock, no randomness, no order but that of the log and of keys. Failure messages may quote state,
   and never what differs between nodes, such as settings;
@@ -23,8 +26,9 @@ Invariants, checked by `verify`: record counts and hashes per slot are those of 
 with each entry; `revision` rises by 1 with each command that changed a key; `clock_ms` never falls.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from xxhash import xxh3_64_digest, xxh32_intdigest
 
@@ -42,7 +46,7 @@ from raftcache.kv.changes import Changes, Subscriber
 from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.expiry_index import ExpiryIndex
-from raftcache.kv.key_table import KeyTable
+from raftcache.kv.key_table import RECORD_WORK_BYTES, KeyTable
 from raftcache.kv.layout import (
     DATA_PREFIX_BYTES,
     FIRST_NAMED,
@@ -90,11 +94,12 @@ from raftcache.kv.operations import (
     SetOwnership,
     Transaction,
     WriteResult,
+    value_bytes,
 )
 from raftcache.kv.records import Records
 from raftcache.kv.restored import session_number_min
 from raftcache.kv.scan import scan
-from raftcache.kv.sessions import Session, Sessions
+from raftcache.kv.sessions import Session, Sessions, SessionStamp
 from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import StateHash
 
@@ -106,6 +111,9 @@ STORE_BYTES = 256 << 10
 STORE_PAGES = 6
 STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
+PUTS_AT_ONCE: Final = 64
+"""Puts that are applied together without a pause. Each may replace a value of a MiB, which has to be read and verified."""
+NO_PAUSE: Final = 1 << 60
 
 
 @dataclass(slots=True, frozen=True)
@@ -156,7 +164,13 @@ class Machine:
         self._subscribers: list[Subscriber] = []
         self._sessions = Sessions.load(records, self.shard, state.session_number)
         self._halted = False
-        """Set while an entry is being applied; still set after one that raised."""
+        """Set during a step of apply; still set after one that raised."""
+        self._steps: Iterator[None] | None = None
+        """What is left to do of an entry that has paused."""
+        self._results: list[Result] = []
+        """The results of the current step."""
+        self._pause_at = NO_PAUSE
+        """The value of `KeyTable.work_bytes` at which the current step ends."""
         self._keys.own(self.ranges)
         found = (self.record_count, self.state_hash, len(self._sessions), self._sessions.flushed_hash())
         stored = (state.record_count, state.state_hash, state.session_count, state.session_hash)
@@ -292,9 +306,12 @@ class Machine:
 
     # --- Apply ---
 
-    def apply(self, index: Index, term: Term, data: bytes) -> list[Result]:
+    def apply(self, index: Index, term: Term, data: bytes, work_bytes_max: int = NO_PAUSE) -> list[Result]:
         """Apply one entry of commands. Returns one result per command, in order; the puts of a `PutRun` may have one
         `PutManyResult` together. The result of a command that is refused is a `Failure`.
+
+        It pauses once it has done `work_bytes_max` (see `KeyTable.work_bytes`), and then returns the results so far. `mid_entry` says
+        whether `resume` must be called.
 
         Raises: `Corruption` (bytes that cannot be, in `data` or in a record that was read) and `UnsupportedVersion`:
         stop the replica, discard the records' uncommitted writes, and never answer the entry.
@@ -315,57 +332,120 @@ class Machine:
         keys.time_of_day_ms, latest_ms = time_of_day_of(data)
         if latest_ms or self.time_of_day_ms:
             self.time_of_day_ms = latest_ms or self.time_of_day_ms + passed_ms
-        results: list[Result] = []
-        self._apply_commands(commands, index, 0, results)
-        self._end(index, term)
+        self._steps = self._apply_commands(commands, index, 0, self._results)
+        return self._step(work_bytes_max)
+
+    @property
+    def mid_entry(self) -> bool:
+        """Whether the entry after `applied_index` is applied in part."""
+        return self._steps is not None
+
+    def resume(self, work_bytes_max: int) -> list[Result]:
+        """Goes on with an entry that has paused. Returns and raises as `apply` does."""
+        assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
+        self._halted = True
+        self._keys.ahead_ms = 0
+        return self._step(work_bytes_max)
+
+    def _step(self, work_bytes_max: int) -> list[Result]:
+        assert self._steps is not None, f"no entry after {self.applied_index} has begun"
+        self._pause_at = self._keys.work_bytes + work_bytes_max
+        index = Index(self.applied_index + 1)
+        for _ in self._steps:
+            self._end_step(index)
+            break
+        else:
+            self._steps = None
+            self._end(index, self._term)
+        results = self._results.copy()
+        self._results.clear()
         return results
 
     def _apply_commands(
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
-    ) -> None:
-        """Applies what stands in an entry from `position` on."""
+    ) -> Iterator[None]:
+        """Applies what stands in an entry from `position` on. Yields where it pauses, which is never after the last command."""
+        keys = self._keys
         for command in commands:
+            if keys.work_bytes >= self._pause_at:
+                yield
+            keys.work_bytes += RECORD_WORK_BYTES
             if isinstance(command, PutRun):
-                together = self._apply_run(command, index, position)
-                if together is not None:
-                    results.append(together)
-                else:
-                    self._apply_commands(command.commands(), index, position, results)
+                yield from self._apply_run(command, index, position, results)
                 position += len(command.keys)
                 continue
-            stamp = command.stamp
-            if stamp is None:
-                results.append(self._execute(command, index, position))
+            operation, stamp = command.operation, command.stamp
+            if stamp is not None:
+                results.append(self._execute_once(command, stamp, index, position))
+            elif type(operation) is PutMany and len(operation.keys) > PUTS_AT_ONCE:
+                yield from self._apply_puts(operation, results)
             else:
-                admitted = self._sessions.admit(stamp, index, position)
-                if isinstance(admitted, Session):
-                    result = self._execute(command, index, position)
-                    if _is_final(command.operation, result):
-                        self._sessions.keep(admitted, stamp.sequence, result)
-                    results.append(result)
-                else:
-                    results.append(admitted)
+                results.append(self._execute(command, index, position))
             position += 1
 
-    def _apply_run(self, run: PutRun, index: Index, position: int) -> PutManyResult | None:
-        """Apply the puts of a run together, with the same effect as one by one. Returns None, and does nothing, if any of them
-        might be refused or is a repetition."""
-        keys, count = run.keys, len(run.keys)
-        slots, owned = [slot_of(key) for key in keys], self._keys.owned
+    def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
+        """Executes a command of a session, or returns the result that its first attempt had."""
+        admitted = self._sessions.admit(stamp, index, position)
+        if not isinstance(admitted, Session):
+            self._keys.work_bytes += value_bytes(admitted)
+            return admitted
+        result = self._execute(command, index, position)
+        if _is_final(command.operation, result):
+            self._sessions.keep(admitted, stamp.sequence, result)
+        return result
+
+    def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
+        """Applies a long `PutMany` in parts, with pauses between them, and appends its one result."""
+        table, keys = self._keys, puts.keys
+        try:
+            puts.check(CEILINGS, internal=True)
+        except InvalidRequest as refusal:
+            results.append(Failure(refusal.reason, refusal.message))
+            return
+        refused: list[int] = []
+        failure: Failure | None = None
+        for lo in range(0, len(keys), PUTS_AT_ONCE):
+            if table.work_bytes >= self._pause_at:
+                yield
+            hi = lo + PUTS_AT_ONCE
+            part = table.put_what_fits(keys[lo:hi], puts.values[lo:hi], puts.ttl_ms, puts.namespace)
+            if part.refused:
+                # As in `put_what_fits`: the first reason counts, but none if a slot is not owned.
+                failure = part.failure if not refused or part.failure is None else failure
+                refused += [lo + position for position in part.refused]
+        results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
+
+    def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
+        """Applies the puts of a run, and appends their results after the last pause: they may belong to one request."""
+        table, keys, count = self._keys, run.keys, len(run.keys)
+        slots = [slot_of(key) for key in keys]
+        session = self._admit_run(run, slots, index, position)
+        if session is None:
+            singles: list[Result] = []
+            yield from self._apply_commands(run.commands(), index, position, singles)
+            results.extend(singles)
+            return
+        revision = table.revision
+        for lo in range(0, count, PUTS_AT_ONCE):
+            if lo and table.work_bytes >= self._pause_at:
+                yield
+            hi = lo + PUTS_AT_ONCE
+            refused = table.put(keys[lo:hi], run.values[lo:hi], run.ttl_ms, run.namespace, slots[lo:hi])
+            assert not refused, f"puts {refused[:5]} of a run at index {index} were refused after a look at their slots"
+        self._sessions.keep_run(session, run.stamp.sequence, revision, count)
+        results.append(PutManyResult(table.revision, count))
+
+    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> Session | None:
+        """Returns the session of a run whose puts can be applied together, with the same effect as one by one. Returns None, and does
+        nothing, if any of them might be refused or is a repetition."""
+        owned = self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
             return None
-        if not all_fit(keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
+        if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
             return None
-        if not self._keys.takes_all(keys, run.values, run.namespace):
+        if not self._keys.takes_all(run.keys, run.values, run.namespace):
             return None
-        session = self._sessions.admit_run(run.stamp, count, index, position)
-        if session is None:
-            return None
-        revision = self._keys.revision
-        refused = self._keys.put(keys, run.values, run.ttl_ms, run.namespace, slots)
-        assert not refused, f"puts {refused[:5]} of a run at index {index} were refused after a look at their slots"
-        self._sessions.keep_run(session, run.stamp.sequence, revision, count)
-        return PutManyResult(self._keys.revision, count)
+        return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
 
     def apply_empty(self, index: Index, term: Term) -> None:
         """Apply an entry without commands."""
@@ -385,7 +465,7 @@ class Machine:
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: Subscriber) -> None:
-        """From the next entry on, `subscriber` is told what each entry changed: see `changes.py`."""
+        """From the next step of apply on, `subscriber` is told what each step changed: see `changes.py`."""
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
             self._keys.changes = Changes()
@@ -423,6 +503,7 @@ class Machine:
         """The same with hashes, sessions and all else that belongs to the state: when it is stored, `flushed` is the present
         position."""
         assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
+        assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
         self._mix()
         records = self._records
@@ -562,6 +643,7 @@ class Machine:
 
     def _begin(self, index: Index, term: Term) -> None:
         assert not self._halted, f"entry {index} after one past {self.applied_index} was half applied"
+        assert not self.mid_entry, f"entry {index} in the middle of the entry after {self.applied_index}"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
         assert term >= self.applied_term, f"entry {index} of term {term} after one of term {self.applied_term}"
         self._halted = True
@@ -571,6 +653,9 @@ class Machine:
     def _end(self, index: Index, term: Term) -> None:
         self.applied_index = index
         self.applied_term = term
+        self._end_step(index)
+
+    def _end_step(self, index: Index) -> None:
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:
@@ -641,6 +726,9 @@ class Machine:
             return refusal
         result.revision = state.revision_after
         state.commit()
+        if type(operation) is Transaction:
+            # It may return one value many times, and each copy has to be encoded.
+            self._keys.work_bytes += value_bytes(result)
         return result
 
     def _set_ownership(self, operation: SetOwnership) -> Result:

@@ -4,7 +4,7 @@ Rules of this file: every record is verified, even if only keys or their number 
 missing; a page has at least one entry, or has passed over expired keys, so that paging always makes progress.
 """
 
-from raftcache.kv.key_table import KeyTable
+from raftcache.kv.key_table import RECORD_WORK_BYTES, KeyTable
 from raftcache.kv.layout import (
     DATA_PREFIX_BYTES,
     SYSTEM_NAMESPACE,
@@ -16,8 +16,10 @@ from raftcache.kv.operations import KeyEntry, Scan, ScanResult
 from raftcache.kv.slots import slot_of
 
 EXPIRED_KEYS_MAX = 2048
-EXPIRED_BYTES_MAX = 8 << 20
 """A page ends after so many expired keys, a few milliseconds: a million may wait for their removal."""
+UNSHOWN_BYTES_MAX = 8 << 20
+"""A page also ends after so many bytes of values that it verifies and does not show: those of expired keys, and all values if only
+keys or their number are asked for."""
 
 
 def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
@@ -33,19 +35,21 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
     entries: list[KeyEntry] = []
     met: list[bytes] = []
-    count = size = expired = expired_bytes = 0
+    count = size = expired = unshown_bytes = 0
     begin = prefix + operation.lo
     for record_key, record in keys.records.scan(begin, end):
         key = record_key[DATA_PREFIX_BYTES:]
         entry = None
         if count < entries_max and (not skips_foreign or keys.owned[slot_of(key)]):
             entry = keys.if_alive(decode_record(record_key, record))
+            keys.work_bytes += RECORD_WORK_BYTES + len(record)
+            if entry is None or operation.keys_only or operation.count_only:
+                unshown_bytes += len(record)
             if entry is None:
                 expired += 1
-                expired_bytes += len(record)
             elif not operation.count_only:
                 size += len(key) if operation.keys_only else len(key) + len(entry.value)
-        tired = expired > EXPIRED_KEYS_MAX or (expired > 1 and expired_bytes > EXPIRED_BYTES_MAX)
+        tired = expired > EXPIRED_KEYS_MAX or (len(met) > 0 and unshown_bytes > UNSHOWN_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or tired:
             keys.fingerprints.check_range(begin, record_key, met)
             return ScanResult(keys.revision, entries, count, True, key)

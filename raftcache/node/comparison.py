@@ -181,6 +181,8 @@ class Comparison:
             # Not from within apply: the answer may end this replica.
             call_soon = self._surroundings.scheduler.call_soon
             replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine)))
+        elif replica.machine.mid_entry:
+            respond(b"")  # It is past the index, and half an entry is the state at no index.
         else:
             respond(self._answer(replica.machine))
 

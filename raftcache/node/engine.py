@@ -6,7 +6,8 @@ One turn of the loop (paper Figure 2 and thesis §10.2.1 give the order; the bat
     2. each yields its `Ready`: messages leave at once, a leader sends while it writes
     3. what must be durable, of all replicas, becomes ONE write and ONE fdatasync
     4. only then: `persisted`, and the messages that promise durability
-    5. what was committed is applied, while a slow disk still syncs and the followers have their part
+    5. what was committed is applied, while a slow disk still syncs and the followers have their part. Applying and reading
+       each have a budget for the turn. Replicas that got none of it go first in the next turn
     6. replies of all of this leave, one list per sink; frames leave, one per peer
 
 Rules of this file:
@@ -87,6 +88,7 @@ from raftcache.node.succession import Successions
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.timekeeping import Timekeeping
 from raftcache.node.watches import Watches
+from raftcache.raft.log import data_bytes_of
 from raftcache.raft.messages import (
     Append,
     Heartbeat,
@@ -98,11 +100,15 @@ from raftcache.raft.messages import (
 )
 from raftcache.storage.kept_files import KeptFiles
 from raftcache.storage.wal import Wal
+from raftcache.time_budget import WorkBudget
 
 HOUSEKEEPING_TICKS = 10
 """About once a second: deletes segments, looks at the disk, and syncs once if something was written."""
 ROUNDS_PER_TURN_MAX = 4
 """Rounds of one turn: propose, persist, commit of a one-voter group, apply. The rest waits until the loop has done I/O."""
+UNAPPLIED_BYTES_MAX = 8 << 20
+"""While the replicas together hold so many bytes of entries to apply, none takes more from the log. After a start, each of a thousand
+replicas may have megabytes to replay."""
 
 
 class Engine:
@@ -169,6 +175,10 @@ class Engine:
         """Which part answers which kind of request between nodes."""
         self.strangers = 0
         """Messages dropped because they name a replica that is not here, or come from the wrong node."""
+        self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
+        self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
+        self._unapplied_bytes = 0
+        """The sum of `Replica.unapplied_bytes`, while replicas are stepped."""
         self._closed = False
         self._ticks = 0
 
@@ -223,7 +233,7 @@ class Engine:
         self.planning.close()
         self.evictions.rankings.close()
         for replica in self.replicas.values():
-            if replica.machine is not None and not replica.stopped:
+            if replica.machine is not None and not replica.stopped and not replica.machine.mid_entry:
                 # A state without its marker is rebuilt at the next start. An error here must not cost the others theirs.
                 with contextlib.suppress(RaftCacheError, AssertionError):
                     replica.machine.flush()
@@ -269,29 +279,29 @@ class Engine:
         if agenda.after_sync and not self.log.syncing:
             agenda.now = agenda.after_sync | agenda.now
             agenda.after_sync = {}
-        read_bytes_left = READ_BYTES_PER_TURN
-        passed_over: dict[ReplicaId, Replica] = {}
+        self._apply_budget.restart()
+        self._read_budget.restart()
+        served: dict[ReplicaId, Replica] = {}
         for _ in range(ROUNDS_PER_TURN_MAX):
             if not agenda.now:
                 break
             touched, agenda.now = agenda.now, {}
             now_ns = self._clock.monotonic_ns()
+            self._unapplied_bytes = sum([each.unapplied_bytes for each in (touched | agenda.next_turn).values()])
             readies = [self._step_replica(replica, now_ns) for replica in touched.values()]
             self.log.persist()
             # Apply last: disks and followers work on the new entries meanwhile.
-            share = max(0, read_bytes_left) // len(touched)
             for replica, ready in zip(touched.values(), readies, strict=True):
-                if ready is not None or replica.reads.may_serve():
-                    may_read = max(1, min(share, read_bytes_left)) if read_bytes_left > 0 else 0
-                    read_bytes_left -= self._take(replica, ready, now_ns, may_read)
-                    if not may_read and replica.reads.may_serve():
-                        passed_over[replica.replica_id] = replica
+                if ready is not None or replica.unapplied or replica.reads.may_serve():
+                    if self._take(replica, ready, now_ns, READ_BYTES_PER_TURN // len(touched)):
+                        served[replica.replica_id] = replica
         self.log.finish_turn()
         self.requests.flush()
         self.watches.turn()
         self.network.flush()
         if agenda.next_turn:
-            # Each replica applies one page in a turn, so that I/O comes in between. The next turn follows at once.
+            # The next turn follows at once, after the event loop has done I/O.
+            passed_over = {key: replica for key, replica in agenda.next_turn.items() if key not in served}
             agenda.now = passed_over | agenda.now | agenda.next_turn
             agenda.next_turn = {}
         if agenda.now:
@@ -321,7 +331,9 @@ class Engine:
             if not leads or replica.unplaced:
                 self.router.take_back(replica)
             if replica.raft.has_ready():
-                ready = replica.raft.ready()
+                takes_entries = not replica.unapplied and self._unapplied_bytes < UNAPPLIED_BYTES_MAX
+                ready = replica.raft.ready(apply=takes_entries)
+                self._unapplied_bytes += data_bytes_of(ready.committed)
                 for message in ready.messages:
                     self._send(replica, message)
                 if ready.snapshot is not None:
@@ -350,37 +362,44 @@ class Engine:
         if replica.raft.leader != NO_REPLICA:
             self.router.unpark(replica.shard)
 
-    def _take(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> int:
-        """Applies committed entries and serves reads; returns the bytes that were read."""
-        served = 0
+    def _take(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
+        """Applies committed entries and serves reads. Returns False if a spent budget kept it from doing either of the two at all."""
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
-            return served
-        applies = ready is not None and len(ready.committed) > 0
-        before, started_ns = replica.commands_applied, self._clock.monotonic_ns() if applies else 0
-        unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
+            return True
+        served = True
         try:
             if ready is not None:
-                self.watches.histories.follow(replica)
                 replica.take(ready, now_ns)
-            served = replica.serve_reads(now_ns, read_bytes_max)
+            if ready is not None or replica.unapplied:
+                self.watches.histories.follow(replica)
+            if replica.unapplied and not self._apply_budget.spent():
+                self._apply(replica, now_ns)
+            elif replica.unapplied or replica.raft.log.can_apply():
+                served = False
+            if replica.reads.may_serve():
+                served = served and not self._read_budget.spent()
+                replica.serve_reads(now_ns, self._read_budget, read_bytes_max)
             self.expiry.release_reads(replica)
             self.evictions.served(replica)
             if replica.leads and not replica.knows_time:
                 self.timekeeping.begin(replica)
-            if applies:
-                self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - before)
-                self.upkeep.applied(replica, unstored_bytes)
-                self.router.lock_waits.applied(replica)
-                if replica.shard == CATALOG_SHARD:
-                    self.shared_directory.on_applied(replica)
-                if replica.raft.log.can_apply():
-                    self.agenda.next_turn[replica.replica_id] = replica
-            if replica.reads.may_serve() or replica.busy():
+            if replica.unapplied or replica.raft.log.can_apply() or replica.reads.may_serve() or replica.busy():
                 # Requeue the replica: nothing else would wake the requests that the last round or batch was blocking.
                 self.agenda.next_turn[replica.replica_id] = replica
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return served
+
+    def _apply(self, replica: Replica, now_ns: int) -> None:
+        """Applies within this turn's budget, and tells the parts that follow the state. Raises: as `Replica.apply`."""
+        commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
+        unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
+        replica.apply(now_ns, self._apply_budget)
+        self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
+        self.upkeep.applied(replica, unstored_bytes)
+        self.router.lock_waits.applied(replica)
+        if replica.shard == CATALOG_SHARD:
+            self.shared_directory.on_applied(replica)
 
     def _send(self, replica: Replica, message: Message) -> None:
         if isinstance(message, InstallSnapshot):

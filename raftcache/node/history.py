@@ -51,7 +51,7 @@ class Page:
                 last.through, size = last.changes[-1].revision, 0
                 parts.append(Page(last.through, self.through, []))
             parts[-1].changes.append(change)
-            size += CHANGE_OVERHEAD_BYTES + _data_bytes(change)
+            size += CHANGE_OVERHEAD_BYTES + data_bytes_of(change)
         return parts
 
 
@@ -66,13 +66,18 @@ class History:
         """The newest."""
         self.held_bytes = 0
         self._chunks: list[Changes] = []
-        """Invariant: none is empty, and an entry's changes lie in one."""
+        """Invariant: none is empty, and the changes of one revision lie in one."""
 
     def add(self, changes: Changes) -> int:
-        """Keeps the changes of one entry; returns their bytes."""
+        """Keeps the changes of one step of apply. Returns by how many bytes the history has grown, which may be negative."""
         if changes.revisions[-1] == self.revision:
             # Watchers see nothing that takes no revision, such as keep-alives.
             return 0
+        if changes.lacks_records:
+            # Watchers must not be told that a key was absent before. They get `Compacted`, as if the history had been trimmed.
+            dropped, self.held_bytes, self._chunks = self.held_bytes, 0, []
+            self.floor = self.revision = changes.revisions[-1]
+            return -dropped
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
             self._chunks.append(Changes())
         self._chunks[-1].extend(changes)
@@ -98,7 +103,7 @@ class History:
             size += CHANGE_OVERHEAD_BYTES
             if change.kind is not ChangeKind.RETIMED and not DEFAULT_NAMESPACE < change.namespace < FIRST_NAMED:
                 page.changes.append(change)
-                size += _data_bytes(change)
+                size += data_bytes_of(change)
         return page
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
@@ -130,7 +135,7 @@ class Histories:
         """After so long without a leader's word, another leader may take writes that nobody here knows of."""
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
-        """How many new changes each shard has. `Watches` empties it."""
+        """How many new changes each shard has, plus one for each KiB of them. `Watches` empties it."""
         self._bytes_max = settings.watch_history_bytes
         self._clock = surroundings.clock
         self._places = places
@@ -152,7 +157,7 @@ class Histories:
         def on_changes(index: Index, changes: Changes) -> None:
             if self._by_shard.get(shard) is history:
                 self.held_bytes += history.add(changes)
-                self.grown[shard] = self.grown.get(shard, 0) + len(changes)
+                self.grown[shard] = self.grown.get(shard, 0) + len(changes) + (changes.data_bytes >> 10)
 
         machine.subscribe(on_changes)
 
@@ -191,7 +196,8 @@ class Histories:
             self.held_bytes -= self._by_shard.pop(shard).held_bytes
 
 
-def _data_bytes(change: Change) -> int:
+def data_bytes_of(change: Change) -> int:
+    """Returns the bytes of the key and of both records."""
     return len(change.key) + len(change.old or b"") + len(change.new or b"")
 
 

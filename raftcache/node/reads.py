@@ -9,7 +9,7 @@ Rules of this file:
 - a stale read takes the state as it is, and says how old that may be. It never says that something is absent which the
   replica may just not have yet;
 - a read that needs a log entry is held until it is applied: the key is due, or its sliding TTL is to be renewed (`expiry`);
-- the bytes that are read in one turn are bounded, by what the caller allows and by the room in answers to other nodes.
+- the time and the bytes of one turn's reads are bounded, by the caller's budget and by the room in answers to other nodes.
 """
 
 from collections import deque
@@ -29,6 +29,7 @@ from raftcache.node.shard_time import ShardTime
 from raftcache.node.surroundings import Surroundings
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import ReadState
+from raftcache.time_budget import WorkBudget
 
 READ_BYTES_PER_TURN: Final = 4 << 20
 """Bytes that all replicas of a node together read in one turn. The front limits what waits to be written to clients, but sees
@@ -151,22 +152,26 @@ class Reads:
         """Whether `serve` has something to do."""
         return bool(self._readable)
 
-    def serve(self, machine: Machine, now_ns: int, bytes_max: int) -> int:
-        """Does reads until they have brought `bytes_max`; returns how many bytes they brought.
+    def serve(self, machine: Machine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
+        """Does reads until the budget is spent, or they were charged `share_bytes`. A read is charged the bytes that it returns, or
+        those that it had to verify if that is more.
 
         Raises: `Corruption`, `StateLost`.
         """
-        served = 0
-        while self._readable and served < bytes_max:
+        table = machine.table
+        while self._readable and share_bytes > 0 and not budget.spent():
             request = self._readable.popleft()
             if request.answered:
                 continue
             if request.room is None or request.room.is_left:
                 request.begun = True
-                served += self._read(request, machine, now_ns)
+                before_bytes = table.work_bytes
+                size = self._read(request, machine, now_ns)
+                size = max(size, table.work_bytes - before_bytes)
+                budget.charge(size)
+                share_bytes -= size
             else:
                 self._requests.refuse(request, not_read(), self._shard)
-        return served
 
     def _read(self, request: Request, machine: Machine, now_ns: int) -> int:
         """Does one read; returns how many bytes it brought. Raises: `Corruption`, `StateLost`."""

@@ -3,17 +3,19 @@
 A replica is a synchronous object that the engine steps; it has no task, no lock and no clock of its own. Its life in one
 turn of the loop:
 
-    offer() ... -> propose() + reads.ask() -> [engine: Ready, WAL, network] -> take() + serve_reads() -> replies
+    offer() ... -> propose() + reads.ask() -> [engine: Ready, WAL, network] -> take() + apply() + serve_reads() -> replies
 
 The requests stand in `writes` and `reads`, each of which is a chapter of its own.
 
-Invariant: `machine.applied_index == raft.applied`, except inside `take`.
+Invariant: `machine.applied_index == raft.applied`, except inside `apply`.
 """
 
+from collections import deque
 from collections.abc import Callable
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.kv.key_table import RECORD_WORK_BYTES
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import PutManyResult, Result
 from raftcache.node.api import Request
@@ -25,12 +27,19 @@ from raftcache.node.surroundings import Surroundings
 from raftcache.node.tracing import EntryTraces
 from raftcache.node.writes import Writes
 from raftcache.raft.core import Raft
+from raftcache.raft.log import data_bytes_of
 from raftcache.raft.messages import Entry, EntryKind, Ready, Role
 from raftcache.storage.state import StateStore
 from raftcache.storage.wal import ReplicaLog
+from raftcache.time_budget import WorkBudget
 
 UNAPPLIED_ENTRIES_MAX = 1024
 """Four times what a leader has in flight to a follower, and about a tenth of a second of work."""
+STEPS_PER_TURN = 8
+"""The work of a turn is done in so many steps, and the clock is read between them."""
+WORK_PER_LOG_BYTE = 128
+"""An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the default of
+`storage.log_bytes_per_checkpoint` allows 8 GiB of work, and replaying it takes some seconds, however small the entries are."""
 
 
 class Replica:
@@ -64,7 +73,16 @@ class Replica:
         settings = surroundings.settings
         self.freshness = Freshness(raft, settings.tick_ns * settings.election_timeout_ticks)
         self.checkpoint_log_bytes = 0
-        """Bytes of log entries applied since the newest checkpoint."""
+        """Bytes of log entries applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
+        self.unapplied: deque[Entry] = deque()
+        """Committed entries that the Raft core has handed out. The first one may be applied in part."""
+        self.unapplied_bytes = 0
+        """Bytes of the data of `unapplied`."""
+        self.flush_waits = False
+        """Set by `StateUpkeep` while a flush waits for the end of an entry. The turn then ends with that entry."""
+        self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
+        self._entry_work_bytes = 0
+        """The work that the first entry of `unapplied` has caused so far."""
         self.room_bytes = 0
         """What the live state may still take, as last measured; 0 = not yet."""
         self.known_leader = ReplicaId(0)
@@ -142,7 +160,7 @@ class Replica:
         machine = self.machine
         if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
             return False
-        if self.freshness.doubts or self.full or self.log.unreadable or self.log.snapshot() is None:
+        if self.freshness.doubts or self.full or self.log.unreadable or self.log.snapshot() is None or self.unapplied:
             return False
         loaded = self.room_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
         return loaded and not machine.table.slot_orders and not machine.namespaces.leftovers()
@@ -171,9 +189,10 @@ class Replica:
         assert self.machine is not None, f"replica {self.replica_id} leads without a state"
         self.writes.propose(self.machine, now_ns)
 
-    def serve_reads(self, now_ns: int, bytes_max: int) -> int:
-        """Does reads until they have brought `bytes_max`; returns how many bytes they brought. Raises: `Corruption`, `StateLost`."""
-        return self.reads.serve(self.machine, now_ns, bytes_max) if self.machine is not None else 0
+    def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
+        """Does reads until the budget or this replica's share of it is spent. Raises: `Corruption`, `StateLost`."""
+        if self.machine is not None:
+            self.reads.serve(self.machine, now_ns, budget, share_bytes)
 
     def busy(self) -> bool:
         """Whether the next turn has something to propose or to ask."""
@@ -214,42 +233,72 @@ class Replica:
     # --- What the core hands out --------------------------------------------------------------------------------------
 
     def take(self, ready: Ready, now_ns: int) -> None:
-        """Applies what is committed, and notes what may be read. Raises: `Corruption`, `StateLost` (the state is gone)."""
+        """Queues what is committed for `apply`, and notes what may be read."""
         if ready.committed:
             self.writes.committed(ready.committed[-1].index, now_ns)
-            self._apply(ready.committed, now_ns)
+            self.unapplied.extend(ready.committed)
+            self.unapplied_bytes += data_bytes_of(ready.committed)
         if ready.reads_dropped:
             self.reads.dropped(ready.reads_dropped)
         if ready.read_states:
             self.reads.confirmed(ready.read_states, now_ns)
-        if ready.committed or ready.read_states:
-            self.reads.applied(self.raft.applied)
-            self._note_level()
+            self._note_applied()
 
-    def _apply(self, entries: list[Entry], now_ns: int) -> None:
+    def apply(self, now_ns: int, budget: WorkBudget) -> None:
+        """Applies queued entries: one step, and more until the budget is spent. Raises: `Corruption`, `StateLost` (the state is gone)."""
         machine = self.machine
         assert machine is not None, f"replica {self.replica_id} was handed entries before it had a state"
-        for entry in entries:
-            results: list[Result] = []
-            span = self.traces.applying(entry.index) if self.traces is not None else None
-            if entry.kind is EntryKind.COMMANDS:
-                results = machine.apply(entry.index, entry.term, entry.data)
-                commands = sum(result.count if type(result) is PutManyResult else 1 for result in results)
-                self.commands_applied += commands
-            elif entry.kind is EntryKind.CONFIGURATION:
-                machine.apply_configuration(entry.index, entry.term, entry.data)
-            else:
-                machine.apply_empty(entry.index, entry.term)
+        while True:
+            self._apply_step(machine, budget)
+            if not self.unapplied or budget.spent():
+                break
+        self.time.applied(machine.clock_ms, now_ns)
+        if machine.applied_index > self.raft.applied:
+            self.log.committed = machine.applied_index
+            self.raft.applied_to(machine.applied_index)
+            self._note_applied()
+
+    def _apply_step(self, machine: Machine, budget: WorkBudget) -> None:
+        entry, before_bytes = self.unapplied[0], machine.table.work_bytes
+        results: list[Result] = []
+        span = self.traces.applying(entry.index) if self.traces is not None else None
+        if machine.mid_entry:
+            results = machine.resume(self._step_bytes)
+        elif entry.kind is EntryKind.COMMANDS:
+            results = machine.apply(entry.index, entry.term, entry.data, self._step_bytes)
+        elif entry.kind is EntryKind.CONFIGURATION:
+            machine.apply_configuration(entry.index, entry.term, entry.data)
+        else:
+            machine.apply_empty(entry.index, entry.term)
+        work_bytes = RECORD_WORK_BYTES + machine.table.work_bytes - before_bytes
+        budget.charge(work_bytes)
+        self._entry_work_bytes += work_bytes
+        self.commands_applied += sum([result.count if type(result) is PutManyResult else 1 for result in results])
+        complete = not machine.mid_entry
+        if complete:
+            self.unapplied.popleft()
+            self.unapplied_bytes -= len(entry.data)
+            self.checkpoint_log_bytes += max(len(entry.data), self._entry_work_bytes // WORK_PER_LOG_BYTE)
+            self._entry_work_bytes = 0
             if entry.index == self.compare_at[0]:
                 self.compare_at[1](machine)
-            self.checkpoint_log_bytes += len(entry.data)
-            self.writes.applied(entry, results)
-            if span is not None and self.traces is not None:
-                span.end()
+            if self.flush_waits:
+                budget.exhaust()
+        self.writes.applied(entry, results, complete=complete)
+        if span is not None and self.traces is not None:
+            span.end()
+            if complete:
                 self.traces.answered(entry.index)
-        self.time.applied(machine.clock_ms, now_ns)
-        self.log.committed = entries[-1].index
-        self.raft.applied_to(entries[-1].index)
+
+    def replace_machine(self, machine: Machine) -> None:
+        """Goes on with the state of a snapshot, which includes all entries that were queued."""
+        self.machine = machine
+        self.unapplied.clear()
+        self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
+
+    def _note_applied(self) -> None:
+        self.reads.applied(self.raft.applied)
+        self._note_level()
 
     def heard(self, commit: Index, term: Term, now_ns: int) -> None:
         """See `Freshness.heard`."""

@@ -17,10 +17,12 @@ ONE_BY_ONE = {"puts": "one by one"}
 
 
 def deal_out(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
-    """One result for each request, in order."""
+    """One result for each request, in order. If the results are those of a part of the entry, the list ends where they do."""
     dealer = _Dealer(results, shard)
     found: list[Result | Unavailable] = []
     for request in requests:
+        if dealer.is_done():
+            break
         operation = request.operation
         if type(operation) is not PutMany:
             found.append(dealer.next())

@@ -62,13 +62,13 @@ class Snapshots:
         snapshot = ready.snapshot
         assert snapshot is not None, "only called with a snapshot"
         replica.writes.give_up(snapshot.index, "a snapshot replaced the log")
-        replica.machine = Machine(replica.state.install(snapshot), self._surroundings.limits)
-        assert replica.machine.applied_index == snapshot.index, (
-            f"snapshot {snapshot.index} holds the state at {replica.machine.applied_index}"
+        machine = Machine(replica.state.install(snapshot), self._surroundings.limits)
+        assert machine.applied_index == snapshot.index, (
+            f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )
-        replica.time.begin(replica.machine.clock_ms, self._surroundings.clock.monotonic_ns())
+        replica.replace_machine(machine)
+        replica.time.begin(machine.clock_ms, self._surroundings.clock.monotonic_ns())
         replica.log.set_snapshot(snapshot)
-        replica.checkpoint_log_bytes = 0
         self._observer.event("snapshot_installed", shard=replica.shard, index=snapshot.index)
 
     # --- Out -----------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ Rules of this file:
 from collections.abc import Callable
 
 from raftcache.ids import ReplicaId
-from raftcache.kv.machine import STORE_RECORDS
+from raftcache.kv.machine import STORE_RECORDS, Machine
 from raftcache.node.disk_room import starved
 from raftcache.node.lifecycle import Lifecycle
 from raftcache.node.places import Places
@@ -105,8 +105,7 @@ class StateUpkeep:
         if self._storing:
             self._owed_bytes += max(0, 2 * grown)
         elif self._unstored_bytes >= self._surroundings.settings.memtable_bytes:
-            states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
-            self._store(max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0))
+            self._store(self._with_largest_memtable())
         emptied = machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
         if unstored_bytes * ROOM_SHARE >= replica.room_bytes or emptied:
             self._store(replica)
@@ -116,8 +115,9 @@ class StateUpkeep:
         `machine.flushed` says which state that is; it is None where this failed. A second caller joins the flush in progress."""
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to flush"
         self._flushing.setdefault(replica.replica_id, []).append(then)
-        if not replica.machine.storing:
-            self._begin(replica, replica.machine.begin_flush)
+        machine = replica.machine
+        if not machine.storing:
+            self._begin(replica, machine.begin_storing if machine.mid_entry else machine.begin_flush)
 
     def close(self) -> None:
         """Ends the slices. The owner stores each state whole."""
@@ -125,6 +125,10 @@ class StateUpkeep:
         self._flushing.clear()
 
     # --- Slices -------------------------------------------------------------------------------------------------------
+
+    def _with_largest_memtable(self) -> Replica:
+        states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
+        return max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0)
 
     def _store(self, replica: Replica) -> None:
         """Begins to store the recent records of a state."""
@@ -172,14 +176,30 @@ class StateUpkeep:
                 if not machine.storing:
                     self._check_space(replica)
                     if replica.replica_id in self._flushing and machine.flushed is None:
-                        machine.begin_flush()
+                        self._flush_between_entries(replica, machine)
                     else:
                         self._end(replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         self._go_on()
 
+    def _flush_between_entries(self, replica: Replica, machine: Machine) -> None:
+        """Begins the flush that is wanted. In the middle of an entry, the replica goes to the end of the queue instead."""
+        replica.flush_waits = machine.mid_entry
+        if not machine.mid_entry:
+            machine.begin_flush()
+            return
+        self._storing[replica.replica_id] = self._storing.pop(replica.replica_id)
+        if self._unstored_bytes >= self._surroundings.settings.memtable_bytes:
+            # While the queue is not empty, `applied` leaves it to the slices to bound the memory.
+            largest = self._with_largest_memtable()
+            if largest is replica:
+                machine.begin_storing()
+            else:
+                self._store(largest)
+
     def _end(self, replica: Replica) -> None:
+        replica.flush_waits = False
         self._storing.pop(replica.replica_id, None)
         for then in self._flushing.pop(replica.replica_id, []):
             then()

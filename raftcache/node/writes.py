@@ -41,8 +41,8 @@ from raftcache.raft.core import Raft
 from raftcache.raft.messages import Entry, Role
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
-"""Maximum reply bytes of one log entry: they exist all at once when it is applied. Peak memory is this times the entries in flight, per
-shard. Enough for 128 conditional writes with the default `limits.value_bytes_max`."""
+"""Maximum reply bytes of one log entry: enough for 128 conditional writes with the default `limits.value_bytes_max`. It keeps costly
+entries short, because the next entry waits for them. Replies leave with each step of apply, so they do not exist all at once."""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 
 
@@ -229,22 +229,26 @@ class Writes:
                 self._observer.replicated(now_ns - began_ns)
             self._timed_entry = NOTHING_TIMED
 
-    def applied(self, entry: Entry, results: list[Result]) -> None:
-        """Answers the writes that were proposed at the entry's index."""
+    def applied(self, entry: Entry, results: list[Result], *, complete: bool) -> None:
+        """Answers the writes of one step of applying the entry. `complete` says that it was the entry's last step."""
         if not self._proposed:
             return
         requests, shard = self._requests, self._shard
-        batch = self._proposed.pop((entry.index, entry.term), None)
+        batch = self._proposed.get((entry.index, entry.term))
         if batch is not None:
             outcomes: Sequence[Result | Unavailable] = results
-            if len(results) != len(batch) or any(type(result) is PutManyResult for result in results):
+            if not complete or len(results) != len(batch) or any(type(result) is PutManyResult for result in results):
                 outcomes = deal_out(results, batch, shard)
+            if complete:
+                del self._proposed[entry.index, entry.term]
+            else:
+                batch, self._proposed[entry.index, entry.term] = batch[: len(outcomes)], batch[len(outcomes) :]
             for request, result in zip(batch, outcomes, strict=True):
                 if isinstance(result, Failure):
                     requests.refuse(request, error_of(result.reason, result.message, definite=True), shard)
                 else:
                     requests.answer(request, result, shard, entry.index)
-        for place in [place for place in self._proposed if place[0] == entry.index]:
+        for place in [place for place in self._proposed if place[0] == entry.index and place[1] != entry.term]:
             lost = NotLeader(f"shard {shard}: leadership was lost and the write was replaced; it had no effect")
             self._refuse(self._proposed.pop(place), lost)
 

@@ -711,8 +711,8 @@ class Raft:
             or (self.term, self.vote) != self._hard_state_given
         )
 
-    def ready(self) -> Ready:
-        """Everything owed since the last one; taking it is accepting it.
+    def ready(self, *, apply: bool = True) -> Ready:
+        """Everything owed since the last one; taking it is accepting it. With `apply=False` committed entries are left for later.
 
         Several may be in flight. They are persisted in the order in which they were taken, and a Ready's
         `messages_after_persist` wait for all earlier ones, even where it has nothing to persist itself: an
@@ -738,7 +738,7 @@ class Raft:
             entries=entries,
             snapshot=snapshot,
             snapshot_keeps_log=keeps_log,
-            committed=self.log.take_committed(self.config.committed_bytes_max_per_ready),
+            committed=self.log.take_committed(self.config.committed_bytes_max_per_ready) if apply else [],
             messages=owed.messages,
             messages_after_persist=owed.messages_after_persist,
             read_states=owed.read_states,

@@ -121,8 +121,8 @@ def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyP
     wrong = followers[1]
     apply, broken = Machine.apply, True
 
-    def apply_differently(machine: Machine, index: Index, term: Term, data: bytes) -> list[Result]:
-        results = apply(machine, index, term, data)
+    def apply_differently(machine: Machine, index: Index, term: Term, data: bytes, work_max: int) -> list[Result]:
+        results = apply(machine, index, term, data, work_max)
         if broken and wrong.replica().machine is machine:
             alter(machine)
         return results

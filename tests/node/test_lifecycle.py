@@ -105,12 +105,12 @@ def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.Monk
         ids = {victim.replica().replica_id}
         apply, attempts = Machine.apply, []
 
-        def poisoned(self: Machine, index: Index, term: object, data: bytes) -> object:
+        def poisoned(self: Machine, index: Index, term: object, data: bytes, work_bytes_max: int) -> object:
             owner = next((r for r in victim.engine.replicas.values() if r.machine is self), None)
             if owner is not None and owner.replica_id in ids and b"poison" in data:
                 attempts.append(index)
                 raise Corruption("the entry cannot be decoded")
-            return apply(self, index, term, data)  # type: ignore[arg-type]
+            return apply(self, index, term, data, work_bytes_max)  # type: ignore[arg-type]
 
         monkeypatch.setattr(Machine, "apply", poisoned)
         assert isinstance(nodes.put(leader, b"k", b"poison").result, WriteResult)

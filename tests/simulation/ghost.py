@@ -242,7 +242,8 @@ class Ghost:
         if log.commit > seen.commit:
             self._on_commit(replica, ghost, seen.commit)
         machine = replica.machine
-        if machine is not None and log.applied != seen.applied and machine.applied_index == log.applied:
+        between_entries = machine is not None and not machine.mid_entry and machine.applied_index == log.applied
+        if machine is not None and between_entries and log.applied != seen.applied:
             # Raft §5.4.3, State Machine Safety: at an equal index equal states.
             self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
             for check in self.on_applied:

@@ -24,9 +24,10 @@ class Picture:
 
     def _take(self, index: Index, changes: Changes) -> None:
         revisions = [change.revision for change in changes]
-        if index <= self._index or index != self.machine.applied_index or revisions != sorted(revisions):
+        being_applied = self.machine.applied_index + self.machine.mid_entry
+        if index <= self._index or index != being_applied or revisions != sorted(revisions):
             self._problem = f"changes of {index} at revisions {revisions}, after {self._index}"
-        self._index = index
+        self._index = self.machine.applied_index
         for change in changes:
             key = data_prefix(change.namespace) + change.key
             replaced, _ = self._keys.pop(key, (0, b""))

@@ -422,7 +422,9 @@ def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
         sync_inline_below_ns=draw.choice([-1, -1, 1_000_000]),
         append_bytes_max=draw.choice([1, 200, 1 << 20]),
         inflight_messages_max=draw.choice([1, 3, 256]),
-        committed_bytes_per_ready=draw.choice([1, 500, 4 << 20]),
+        committed_bytes_per_ready=(page_bytes := draw.choice([1, 500, 4 << 20])),
+        # One command in a turn: everything else then happens in the middle of entries.
+        apply_bytes_per_turn=1 if page_bytes == 500 else 8 << 20,
         uncommitted_bytes_max=draw.choice([500, 64 << 20]),
         reads_pending_max=draw.choice([2, 1024]),
         snapshots_out_max=draw.choice([1, 2]),

@@ -61,7 +61,8 @@ class Purge(KeyUpkeep):
 
     def carry_out(self, table: KeyTable) -> None:
         if table.namespaces.is_dropped(self.namespace):
-            stored = [key for key in dict.fromkeys(self.keys) if table.stored(key, self.namespace) is not None]
+            keys = table.within_one_step(self.keys, self.namespace)
+            stored = [key for key in keys if table.stored(key, self.namespace) is not None]
             table.remove(stored, self.namespace, ChangeKind.DELETED)
 
     @staticmethod

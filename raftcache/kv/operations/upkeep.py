@@ -81,7 +81,8 @@ class Expire(KeyUpkeep):
     namespace: int = DEFAULT_NAMESPACE
 
     def carry_out(self, table: KeyTable) -> None:
-        expired = [key for key in dict.fromkeys(self.keys) if table.is_expired(key, self.namespace)]
+        keys = table.within_one_step(self.keys, self.namespace)
+        expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == leases.LEASES:
             leases.expire(table, expired)
         else:
@@ -101,7 +102,7 @@ class Renew(KeyUpkeep):
     namespace: int = DEFAULT_NAMESPACE
 
     def carry_out(self, table: KeyTable) -> None:
-        for key in self.keys:
+        for key in table.within_one_step(self.keys, self.namespace):
             entry = table.get(key, self.namespace)
             if entry is not None and entry.sliding_ms:
                 table.retime(key, self.namespace, continued(entry, table.clock_ms))

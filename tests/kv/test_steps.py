@@ -1,0 +1,121 @@
+"""The work of one step of apply is bounded, and where an entry pauses changes no result."""
+
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.errors import BatchTooLarge
+from raftcache.ids import Index
+from raftcache.kv import changes, evaluation, key_table, scan
+from raftcache.kv.changes import Changes
+from raftcache.kv.codec import PutRun, encode_batch
+from raftcache.kv.lifetime import TtlKind
+from raftcache.kv.machine import PUTS_AT_ONCE
+from raftcache.kv.operations import (
+    Append,
+    Command,
+    Delete,
+    Expire,
+    Get,
+    GrantLease,
+    Operation,
+    Put,
+    PutMany,
+    Renew,
+    Result,
+    RevokeLease,
+    Scan,
+    SessionStamp,
+    Transaction,
+)
+from raftcache.kv.results import LeaseResult
+from raftcache.kv.slots import SHARD_WIDE, slot_of
+from raftcache.node.history import History
+from tests.kv.shard import TERM, Shard
+
+KEYS = [b"{tag}%03d" % number for number in range(3 * PUTS_AT_ONCE)]
+VALUE = bytes(20_000)
+
+
+def filled(put: Callable[[bytes], Put] = lambda key: Put(key, VALUE)) -> Shard:
+    shard = Shard()
+    shard.run(*map(put, KEYS))
+    return shard
+
+
+def test_entry_that_pauses_everywhere_equals_one_that_does_not() -> None:
+    """Results, changes and state are the same, also with reads between the steps and for long runs of puts, new or repeated."""
+    outcomes = []
+    for work_bytes_max in (1, 1 << 40):
+        shard = filled()
+        machine, told = shard.machine, Changes()
+        machine.subscribe(lambda _, step, told=told: told.extend(step))  # type: ignore[misc]
+        run = PutRun(KEYS, [b"run"] * len(KEYS), [], SessionStamp(shard.open(), 1, 1), True)
+        commands: list[Command | PutRun] = [
+            Command(Put(KEYS[0], b"short-lived", ttl_ms=5), slot_of(KEYS[0])),
+            Command(Append(KEYS[0], b"x"), slot_of(KEYS[0])),
+            Command(PutMany(KEYS, [b"many"] * len(KEYS)), SHARD_WIDE),
+            run,
+            run,
+        ]
+        index = Index(machine.applied_index + 1)
+        steps: list[list[Result]] = [machine.apply(index, TERM, encode_batch(commands, proposed_ms=0), work_bytes_max)]
+        while machine.mid_entry:
+            assert index - 1 == machine.applied_index
+            machine.read(Get(KEYS[0]), slot_of(KEYS[0]), now_ms=1_000)
+            steps.append(machine.resume(work_bytes_max))
+        assert (work_bytes_max == 1) == (len(steps) > 8)
+        shard.assert_verified()
+        results = [result for step in steps for result in step]
+        outcomes.append((results, list(told), machine.applied_index, machine.state_hash, machine.table_hashes()))
+    assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.interpreted
+def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stored values count, also where the transaction neither carries nor returns them, and the refusal changes nothing."""
+    monkeypatch.setattr(evaluation, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
+    shard = filled()
+    assert BatchTooLarge.reason == shard.refused(Transaction(then=tuple(Delete(key) for key in KEYS[:11]))).reason
+    shard.one(Transaction(then=tuple(Delete(key) for key in KEYS[:10])))
+    assert len(KEYS) - 10 == shard.machine.record_count
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("upkeep", "at_ms"), [(Expire(TERM, KEYS), 100), (Renew(TERM, KEYS), 50)], ids=["expire", "renew"]
+)
+def test_upkeep_stops_after_its_bytes(upkeep: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader chooses keys without knowing their sizes, so each replica stops at the same key."""
+    monkeypatch.setattr(key_table, "UPKEEP_RECORD_BYTES_MAX", 10 * len(VALUE))
+    shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), Changes()
+    shard.machine.subscribe(lambda _, step: told.extend(step))
+    shard.run(upkeep, at_ms=at_ms)
+    assert KEYS[:10] == told.keys
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("asked", [Scan(b"", None, 1000, keys_only=True), Scan(b"", None, 1000, count_only=True)])
+def test_scan_without_values_ends_after_the_bytes_that_it_verifies(
+    asked: Scan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A page of keys, or their count, says where to go on when the values behind them have cost enough."""
+    monkeypatch.setattr(scan, "UNSHOWN_BYTES_MAX", 10 * len(VALUE))
+    page = filled().scan(asked)
+    assert (9, True, KEYS[9]) == (page.count, page.more, page.next_key)
+
+
+@pytest.mark.interpreted
+def test_end_of_a_large_lease_does_not_keep_all_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The list of changes stays bounded, and the history begins after it instead of telling of keys without their previous values."""
+    monkeypatch.setattr(changes, "DATA_BYTES_MAX", 10 * len(VALUE))
+    shard = Shard()
+    granted = shard.one(GrantLease(KEYS[0], 1_000))
+    assert isinstance(granted, LeaseResult)
+    shard.run(*[Put(key, VALUE, lease=granted.lease) for key in KEYS])
+    history, sizes = History(shard.machine), []
+    shard.machine.subscribe(lambda _, step: sizes.append((step.data_bytes, history.add(step))))
+    shard.one(RevokeLease(granted.lease))
+    assert 0 == shard.machine.record_count
+    assert [(True, 0)] == [(data_bytes < 12 * len(VALUE), kept) for data_bytes, kept in sizes]
+    assert shard.machine.revision == history.floor
