@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
+from raftcache.edge.handlers import Call
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.transport.tls import ClientPortTls
 from raftcache.transport.tls_server import OnRefused, TlsServer
@@ -29,6 +30,8 @@ LOOK_SECONDS: Final = 0.25
 BACKLOG: Final = 1_024
 REFUSED_AT_ONCE_MAX: Final = 32
 """Connections beyond a limit that are told so, for a second each. The rest is cut off."""
+SMALL_CALL_BYTES: Final = 16 << 10
+"""See `Clients.take`."""
 AGE_SPREAD: Final = 16
 """Connections that began together end in as many groups, over a tenth of their age."""
 TLS_HANDSHAKES_MAX: Final = 48
@@ -115,6 +118,8 @@ class Clients:
         self.on_bug = on_bug
         self.in_flight = 0
         """Calls and streams that are not answered; the fronts count them."""
+        self.request_bytes = 0
+        """Bytes of the messages of unary calls that the handlers have not answered, also where the caller has given up."""
         self.ports: list[ClientPort] = []
         """Those that are open."""
         self.held = 0
@@ -128,6 +133,30 @@ class Clients:
             f"this node has {self.in_flight} calls in flight; limits.in_flight_requests_max is {limit}: retry later",
             metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
         )
+
+    def take(self, call: Call) -> Overloaded | None:
+        """Counts a unary call in `in_flight` and its message in `request_bytes`, or returns why it is refused.
+
+        The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all others.
+        """
+        if self.in_flight >= self.limits.in_flight_max:
+            return self.overloaded()
+        size, limit = len(call.message), self.limits.held_bytes_max
+        room = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
+        if self.request_bytes + size > room and self.request_bytes > limit // 8:
+            return Overloaded(
+                f"this node has calls of {self.request_bytes} bytes in flight; limits.in_flight_bytes_max is {limit}: retry later",
+                metadata={"setting": "limits.in_flight_bytes_max", "limit": str(limit)},
+            )
+        self.in_flight += 1
+        self.request_bytes += size
+        call.counted_bytes = size
+        return None
+
+    def answered(self, call: Call) -> None:
+        """The handlers no longer hold the call's message. May be called again."""
+        self.request_bytes -= call.counted_bytes
+        call.counted_bytes = 0
 
     def charge(self, difference: int) -> None:
         """A connection holds so many bytes more, or less."""

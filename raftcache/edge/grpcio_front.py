@@ -5,7 +5,7 @@
 
 Rules of this file:
 - grpcio is known here and nowhere above: what leaves it are bytes, deadlines and `Peer`s;
-- the one future per call lives and dies here. All calls of one loop turn are handed over in one list for each service;
+- the one future per call lives and dies here. The calls of one loop turn are handed over together (`CallQueue`);
 - methods are found by a generic handler, with raw bytes both ways. No interceptors, and no methods registered with the
   core: each would cost every call something (for registered ones, a task that is waited on beside all the others);
 - streams are async generators: interceptors that wrap the server from outside break the other style;
@@ -28,6 +28,7 @@ import grpc
 
 from raftcache.addresses import format_address
 from raftcache.clock import NS_PER_SECOND
+from raftcache.edge.call_queue import CallQueue
 from raftcache.edge.clients import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimits, Clients
 from raftcache.edge.handlers import (
     BUG,
@@ -43,7 +44,6 @@ from raftcache.edge.handlers import (
     UnaryService,
     stopping,
 )
-from raftcache.errors import RaftCacheError
 from raftcache.transport.tls import ClientPortTls
 from raftcache.wire.grpc_wire import CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
 
@@ -55,6 +55,10 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
 _BUG = Refusal(INTERNAL, BUG)
+_HOLDS_TOO_MUCH = Refusal(
+    grpc.StatusCode.UNAVAILABLE.value[0],
+    "the answers that this stream has not taken hold too much of the server's memory, and were dropped",
+)
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 _MethodHandler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
@@ -97,11 +101,11 @@ class GrpcioFront:
         self._handlers = handlers
         self._clients = clients
         self._message_bytes_max = message_bytes_max
-        self._submits = handlers.attach(self)
-        """By `id` of the service, which the handlers keep alive."""
-        self._calls: dict[int, list[Call]] = {}
-        """Calls of this loop turn, by service; empty = no flush is scheduled."""
+        self._queue = CallQueue(handlers, clients, self)
+        self._scheduled = False
+        """Whether `_flush` will run in the next turn of the event loop."""
         self._streams: set[StreamHandler] = set()
+        self._queued = _Queued(clients.limits.held_bytes_max)
         self._stopping = False
         self._tls: ClientPortTls | None = None
         self._server: grpc.aio.Server | None = None
@@ -154,6 +158,7 @@ class GrpcioFront:
     def deliver(self, answers: list[Answer]) -> None:
         """Wakes the calls' coroutines."""
         for call, answer in answers:
+            self._clients.answered(call)
             future = call.token
             assert isinstance(future, asyncio.Future), f"the token of a call came back as {future!r}"
             # A caller that hung up has cancelled its future.
@@ -161,15 +166,9 @@ class GrpcioFront:
                 future.set_result(answer)
 
     def _flush(self) -> None:
-        calls, self._calls = self._calls, {}
-        for service, batch in calls.items():
-            try:
-                self._submits[service](batch)
-            except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
-                self._clients.on_bug(error)
-                # Some of them may be on their way: those are answered twice, and the first answer counts.
-                refusal = self._handlers.refusal(RaftCacheError(BUG))
-                self.deliver([(call, refusal) for call in batch])
+        self._scheduled = self._queue.hand_over()
+        if self._scheduled:
+            asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
         handlers: dict[str, _MethodHandler] = {}
@@ -182,13 +181,14 @@ class GrpcioFront:
 
     def _gathering(self, service: UnaryService) -> AwaitedMethod:
         """The calls of a unary service as if they were awaited: each waits for `deliver`."""
-        key, loop = id(service), asyncio.get_running_loop()
+        calls, loop = self._queue.calls_of(service), asyncio.get_running_loop()
 
         async def answer(call: Call) -> bytes | Refusal:
             call.token = future = loop.create_future()
-            if not self._calls:
+            if not self._scheduled:
+                self._scheduled = True
                 loop.call_soon(self._flush)
-            self._calls.setdefault(key, []).append(call)
+            calls.append(call)
             answer: bytes | Refusal = await future
             return answer
 
@@ -218,9 +218,9 @@ class GrpcioFront:
         return handle
 
     async def _reply(self, call: Call, answer: AwaitedMethod) -> bytes | Refusal:
-        if self._clients.in_flight >= self._clients.limits.in_flight_max:
-            return self._overloaded()
-        self._clients.in_flight += 1
+        overloaded = self._clients.take(call)
+        if overloaded is not None:
+            return self._handlers.refusal(overloaded)
         try:
             return await answer(call)
         except asyncio.CancelledError as error:
@@ -234,6 +234,8 @@ class GrpcioFront:
             return _BUG
         finally:
             self._clients.in_flight -= 1
+            if call.token is None:  # An awaited method ends with its call. A service holds the message until `deliver`.
+                self._clients.answered(call)
 
     def _call(self, method: str, message: bytes, context: _Context) -> Call:
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
@@ -255,7 +257,7 @@ class GrpcioFront:
                 await self._refuse(context, self._overloaded())
             if self._stopping:
                 await self._refuse(context, self._handlers.refusal(stopping()))
-            stream = _GrpcioStream()
+            stream = _GrpcioStream(self._queued)
             try:
                 handler = service.open(self._call(method, b"", context), stream)
             except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
@@ -271,6 +273,7 @@ class GrpcioFront:
             def cut_off(_: object = None) -> None:
                 reader.cancel()
                 handler.cancel()
+                stream.drop()
 
             try:
                 # grpcio only drops the generator of a call that was cut off; its `finally` may run much later.
@@ -278,6 +281,7 @@ class GrpcioFront:
                 context.add_done_callback(on_done)
                 while (message := await stream.outgoing.get()) is not None:
                     yield message
+                    stream.taken(len(message))
                     handler.sent(1)
             finally:
                 cut_off()
@@ -289,10 +293,31 @@ class GrpcioFront:
         return handle
 
 
+class _Queued:
+    """The bytes that wait in the queues of all streams. Beyond the limit, the stream that holds most is ended."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.by_stream: dict[_GrpcioStream, int] = {}
+        self._bytes = 0
+        self._bytes_max = bytes_max
+
+    def charge(self, stream: "_GrpcioStream", difference: int) -> None:
+        self._bytes += difference
+        self.by_stream[stream] = self.by_stream.get(stream, 0) + difference
+        if not self.by_stream[stream]:
+            del self.by_stream[stream]
+        if self._bytes > self._bytes_max:
+            largest = max(self.by_stream, key=self.by_stream.__getitem__)
+            largest.drop()
+            largest.finish(_HOLDS_TOO_MUCH)
+
+
 class _GrpcioStream:
     """The front's end of one stream; a `StreamSink`."""
 
-    def __init__(self) -> None:
+    def __init__(self, queued: _Queued) -> None:
+        self._queued = queued
+        self._dropped = False
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
         """Messages for the client, bounded by the handler's window; then None."""
         self.refusal: Refusal | None = None
@@ -300,11 +325,26 @@ class _GrpcioStream:
         self._resumed = asyncio.Event()
 
     def send(self, messages: list[bytes]) -> None:
-        for message in messages:
-            self.outgoing.put_nowait(message)
+        if not self._dropped:
+            for message in messages:
+                self.outgoing.put_nowait(message)
+            self._queued.charge(self, sum(map(len, messages)))
+
+    def taken(self, size: int) -> None:
+        """grpcio has taken a message of so many bytes."""
+        if not self._dropped:
+            self._queued.charge(self, -size)
+
+    def drop(self) -> None:
+        """Discards the messages that wait, and all later ones."""
+        if not self._dropped:
+            self._dropped = True
+            while not self.outgoing.empty():
+                self.outgoing.get_nowait()
+            self._queued.charge(self, -self._queued.by_stream.get(self, 0))
 
     def finish(self, refusal: Refusal | None) -> None:
-        self.refusal = refusal
+        self.refusal = self.refusal or refusal
         self.outgoing.put_nowait(None)
 
     def resume(self) -> None:

@@ -5,7 +5,7 @@
 
 Rules of this file:
 - plain data and protocols; neither side knows what the other is made of: no protobuf types, no grpcio, no HTTP/2;
-- lists, not items: a front hands on all calls of one loop turn in one list, and gets answers as lists. Nothing is
+- lists, not items: a front hands on the calls of one loop turn in a few lists, and gets answers as lists. Nothing is
   created per call but the `Call`;
 - every call gets exactly one answer; a front may have lost interest by then (the caller hung up) and drops it;
 - all of it happens on the loop's thread; `submit`, `receive`, `deliver` and `send` are synchronous and short;
@@ -75,6 +75,8 @@ class Call:
     peer: Peer
     token: Any
     """The front's own."""
+    counted_bytes: int = 0
+    """What it adds to `Clients.request_bytes`, until the handlers have answered it."""
 
 
 Answer = tuple[Call, bytes | Refusal]

@@ -198,15 +198,15 @@ class UnaryCall(Http2Call):
 
     def submit(self, message: bytes) -> None:
         """The request is complete."""
-        clients = self.connection.front.clients
-        if clients.in_flight >= clients.limits.in_flight_max:
-            self.refuse(self.connection.front.handlers.refusal(clients.overloaded()))
+        front, deadline_ns = self.connection.front, self.deadline_ns
+        call = Call(self.head.method, message, deadline_ns, self, self)
+        overloaded = front.clients.take(call)
+        if overloaded is not None:
+            self.refuse(front.handlers.refusal(overloaded))
             return
-        clients.in_flight += 1
         self.submitted = True
-        deadline_ns = self.deadline_ns
         self.expires_ns = deadline_ns + ANSWER_GRACE_NS
-        self.hand_on(Call(self.head.method, message, deadline_ns, self, self))
+        self.hand_on(call)
 
     def hand_on(self, call: Call) -> None:
         """To the handlers, with the others of this turn."""
@@ -257,6 +257,7 @@ class AwaitedCall(UnaryCall):
     def hand_on(self, call: Call) -> None:
         # Not in a TaskGroup: no coroutine lives as long as the front does. It is named, held here, and ends with the call.
         self._task = asyncio.get_running_loop().create_task(self._answer(call), name=f"serve {call.method}")
+        self._task.add_done_callback(lambda _: self.connection.front.clients.answered(call))
 
     async def _answer(self, call: Call) -> None:
         front = self.connection.front
@@ -282,7 +283,7 @@ class AwaitedCall(UnaryCall):
 class StreamCall(Http2Call):
     """A call of a `StreamService`. Is the `StreamSink` of its `StreamHandler`."""
 
-    __slots__ = ("_closed", "_ended", "_handler", "_head_sent")
+    __slots__ = ("_closed", "_deferred", "_ended", "_handler", "_head_sent")
 
     def __init__(self, connection: Http2Connection, stream: Stream, head: RequestHead, route: Route) -> None:
         super().__init__(connection, stream, head, route)
@@ -292,6 +293,8 @@ class StreamCall(Http2Call):
         """The client has sent all."""
         self._closed = False
         """... and the handler knows."""
+        self._deferred = False
+        """It waits in the queue of the front's time budget."""
 
     def open(self) -> None:
         """Begins the stream."""
@@ -325,7 +328,7 @@ class StreamCall(Http2Call):
     def read(self) -> None:
         """Hands on what the handler wants to read, and lets the client send as much again."""
         handler = self._handler
-        if self.over or handler is None:
+        if self.over or handler is None or self._deferred:
             return
         try:
             self._read(handler)
@@ -336,10 +339,20 @@ class StreamCall(Http2Call):
             # Without details: with them, the status would say that what is not answered had no effect.
             self.finish(Refusal(INTERNAL, BUG))
 
+    def _read_deferred(self) -> None:
+        self._deferred = False
+        self.read()
+        self.connection.front.touch(self.connection)
+
     def _read(self, handler: StreamHandler) -> None:
         reader = self.reader
         assert reader is not None, "a stream that is not over has a reader"
         while handler.reading and not self.over:
+            budget = self.connection.front.budget
+            if reader.buffered and budget.spent():
+                self._deferred = True
+                budget.defer(self._read_deferred)
+                return
             held = reader.buffered
             message = reader.next()
             if message is None:

@@ -4,7 +4,8 @@
     flush ◄── sender.out ◄── answers of this turn: one write
 
 Rules of this file:
-- one pass for each `data_received`, and at most one write for each turn, however many calls it carries;
+- what arrives is parsed in slices, within the time budget that all connections share. While a rest waits, nothing more is read;
+- at most one write for each `data_received` and each turn, however many calls it carries;
 - back-pressure: while the transport's buffer is full nothing is read. While only a flow-control window is closed, reading
   goes on, because what opens it would arrive there;
 - what a connection may hold is bounded: `STREAM_WINDOW` for each stream, `PROMISED_BYTES_MAX` more for large messages, which
@@ -53,6 +54,8 @@ PROMISED_BYTES_MAX: Final = 32 << 20
 UNSENT_BYTES_MAX: Final = 128 << 20
 """Answers that a client's windows or transport do not take. Four of the largest, as `limits.batch_reply_bytes_max` is by
 default."""
+SLICE_BYTES: Final = 32 << 10
+"""Parsed without a look at the clock. It holds a thousand small calls, or eight compressed messages of the largest size."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """What the transport may hold before it pushes back: some ms of a gigabit link."""
 HOUSEKEEPING_NS: Final = 1 * NS_PER_SECOND
@@ -89,6 +92,9 @@ class Http2Connection(asyncio.Protocol):
         self._identities: list[str] | None = None
         self._heard = False
         """Our SETTINGS wait for the client's first bytes: a Redis client could not read what follows them."""
+        self._unparsed = b""
+        """What has arrived and waits for a later turn."""
+        self._writable = True
         self._looked_ns = 0
         self._promised = 0
         self._wanting: deque[Http2Call] = deque()
@@ -132,17 +138,43 @@ class Http2Connection(asyncio.Protocol):
             return
         self._heard = True
         self._ping_sent_ns = 0
-        self._on_events(self.http2.receive(data, self.now_ns))
+        if self._unparsed:
+            # A transport with TLS may hand on what it had decrypted before it was paused.
+            self._unparsed += data
+            self.flush()
+        else:
+            self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
+        budget = self.front.budget
+        for at in range(0, len(data), SLICE_BYTES):
+            if budget.spent() and self._transport is not None:
+                self._unparsed = data[at:]
+                self._transport.pause_reading()
+                budget.defer(self._parse_deferred)
+                break
+            self._on_events(self.http2.receive(data[at : at + SLICE_BYTES], self.now_ns))
         self.flush()
 
+    def _parse_deferred(self) -> None:
+        data, self._unparsed = self._unparsed, b""
+        is_open = self._transport is not None and not (self._ended_ns or self._half_closed_ns)
+        self._parse(data if is_open else b"")
+        self._resume_reading()
+
+    def _resume_reading(self) -> None:
+        if self._transport is not None and self._writable and not self._unparsed:
+            self._transport.resume_reading()
+
     def pause_writing(self) -> None:
+        self._writable = False
         self.http2.sender.set_writable(False)
         if self._transport is not None:
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        if self._transport is not None:
-            self._transport.resume_reading()
+        self._writable = True
+        self._resume_reading()
         self.http2.sender.set_writable(True)
         self.flush()
 
@@ -170,11 +202,14 @@ class Http2Connection(asyncio.Protocol):
             transport.write(data)
         if sender.taken:
             self.front.touch(self)
-        held = self.buffered + sender.unsent
+        closes = not self._accepting and not self.http2.streams
+        if closes:
+            self._unparsed = b""
+        held = self.buffered + len(self._unparsed) + sender.unsent
         if held != self.held:
             difference, self.held = held - self.held, held
             self.front.clients.charge(difference)
-        if not self._accepting and not self.http2.streams:
+        if closes:
             self._close(transport)
 
     def _close(self, transport: asyncio.Transport) -> None:
@@ -375,6 +410,7 @@ class Http2Connection(asyncio.Protocol):
         self._end("this connection holds too much of the server's memory")
 
     def _end(self, why: str) -> None:
+        self._unparsed = b""
         self._on_events(self.http2.end(ENHANCE_YOUR_CALM, why))
         self.flush()
 

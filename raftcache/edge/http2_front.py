@@ -8,17 +8,20 @@ Rules of this file:
   share: the turn, and the ways to the handlers;
 - what happens in a turn is gathered and done once at its end: calls are handed over, streams are told what was sent and read
   on, connections are flushed;
+- reading and handing over each have a time budget for the turn. What is beyond it waits for a later turn;
 - a bug above us must not leave callers waiting: who is not answered gets INTERNAL, and `Clients.on_bug` is told.
 """
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from raftcache.edge.call_queue import CallQueue
 from raftcache.edge.clients import ClientPort, Clients
-from raftcache.edge.handlers import BUG, Answer, AwaitedMethod, Call, Handlers, Refusal, StreamService, UnaryService
+from raftcache.edge.handlers import Answer, AwaitedMethod, Call, Handlers, Refusal, StreamService, UnaryService
 from raftcache.edge.http2_calls import StreamCall, UnaryCall
 from raftcache.edge.http2_connection import Http2Connection
-from raftcache.errors import RaftCacheError
+from raftcache.time_budget import SharedBudget
 from raftcache.wire import grpc_wire
 
 
@@ -44,17 +47,16 @@ class Http2Front:
         self.clients = clients
         self.clock = clients.clock
         self.message_bytes_max = message_bytes_max
-        self._submits = handlers.attach(self)
-        """By `id` of the service, which the handlers keep alive."""
-        self._calls: dict[int, list[Call]] = {service: [] for service in self._submits}
-        """The unary calls of this turn, by service in the same way."""
+        self._queue = CallQueue(handlers, clients, self)
+        self.budget = SharedBudget(self.clock, self._call_soon)
+        """The time of one turn for what all connections and streams have received."""
         self.routes = self._all_routes()
         self.no_route = Route("unknown")
 
         self._loop: asyncio.AbstractEventLoop | None = None
         """Kept since the first connection: each `get_running_loop` asks the kernel for the process id, which a turn would notice."""
 
-        # Of this turn; `_on_turn` is scheduled while one of them, or of `_calls`, is not empty.
+        # Of this turn; `_on_turn` is scheduled while one of them, or `_queue`, is not empty.
         self._scheduled = False
         self._touched: dict[Http2Connection, None] = {}
         self._resumed: list[StreamCall] = []
@@ -62,7 +64,7 @@ class Http2Front:
     def _all_routes(self) -> dict[str, Route]:
         handlers = self.handlers
         routes = {
-            name: Route(_short(name), service=service, calls=self._calls[id(service)])
+            name: Route(_short(name), service=service, calls=self._queue.calls_of(service))
             for name, service in handlers.unary.items()
         }
         routes |= {name: Route(_short(name), awaited=method) for name, method in handlers.awaited.items()}
@@ -89,24 +91,17 @@ class Http2Front:
     def schedule(self) -> None:
         """Something of this turn is to be done at its end."""
         if not self._scheduled:
-            assert self._loop is not None, "there is nothing to do without a connection"
             self._scheduled = True
-            self._loop.call_soon(self._on_turn)
+            self._call_soon(self._on_turn)
+
+    def _call_soon(self, function: Callable[[], None]) -> None:
+        assert self._loop is not None, "there is nothing to do without a connection"
+        self._loop.call_soon(function)
 
     def _on_turn(self) -> None:
         self._scheduled = False
-        for service, calls in self._calls.items():
-            if not calls:
-                continue
-            batch = calls.copy()
-            calls.clear()
-            try:
-                self._submits[service](batch)
-            except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
-                self.clients.on_bug(error)
-                # Some of them may be on their way: those are answered twice, and the first answer counts.
-                refusal = self.handlers.refusal(RaftCacheError(BUG))
-                self.deliver([(call, refusal) for call in batch])
+        if self._queue.hand_over():
+            self.schedule()
         resumed, self._resumed = self._resumed, []
         for stream in resumed:
             stream.read()
@@ -129,6 +124,7 @@ class Http2Front:
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
         connections: dict[Http2Connection, None] = {}
         for each, answer in answers:
+            clients.answered(each)
             call = each.token
             assert isinstance(call, UnaryCall), f"the token of a call came back as {call!r}"
             if call.over:

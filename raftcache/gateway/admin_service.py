@@ -5,6 +5,7 @@ Rules of this file:
 - what `Administration` raises is a status, like any other error.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
@@ -16,14 +17,20 @@ from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.backup_service import BackupService
 from raftcache.gateway.diagnosis_service import DiagnosisService, finding_message
 from raftcache.gateway.errors import refusal_of
-from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.namespace_service import NamespaceService
 from raftcache.gateway.op_service import OpService, op_id_of, op_message
+from raftcache.gateway.parsing import parse
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.api import Administration, ClusterInfo, ShardInfo
 from raftcache.node.ops import Origin, Replicas
 
 SERVICE = "raftcache.admin.v1.AdminService"
+
+CALLS_AT_ONCE_MAX = 8
+"""Of one method. The calls that are in progress may all continue in one turn of the event loop, and take milliseconds each."""
+REQUEST_BYTES_MAX = 64 << 10
+"""Of every request but `RestoreKeys`. They hold names, addresses and reasons, and some of that is stored in the directory."""
 
 _ACTIONS = {
     admin_pb2.REPLICA_ACTION_ADD: "add",
@@ -36,7 +43,7 @@ AnyRequest = TypeVar("AnyRequest", bound=Message)
 
 
 class _Method(Generic[AnyRequest]):
-    """One method, from bytes to bytes. Is an `AwaitedMethod`."""
+    """One method, from bytes to bytes. Is an `AwaitedMethod`. Calls beyond `CALLS_AT_ONCE_MAX` wait, in the order of their arrival."""
 
     def __init__(
         self,
@@ -47,15 +54,31 @@ class _Method(Generic[AnyRequest]):
         self._gateway = gateway
         self._from_string = from_string
         self._run = run
+        self._places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
     async def __call__(self, call: Call) -> bytes | Refusal:
         try:
             self._gateway.check_cluster(call.peer.cluster)
             self._gateway.authorizer.authorize(call.peer, call.method, ())
-            response = await self._run(parse(self._from_string, call.message))
+            if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith("/RestoreKeys"):
+                raise InvalidRequest(
+                    f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
+                )
+            return await self._answer(call.message)
         except RaftCacheError as error:
             return refusal_of(error)
-        return response.SerializeToString()
+
+    async def _answer(self, message: bytes) -> bytes:
+        await self._places.acquire()
+        try:
+            # A call that never waits would give its place to the next one within the same turn of the event loop.
+            await asyncio.sleep(0)
+            while self._gateway.budget.spent():  # noqa: ASYNC110 - the budget is whole again in the next turn
+                await asyncio.sleep(0)
+            response = await self._run(parse(self._from_string, message))
+            return response.SerializeToString()
+        finally:
+            self._places.release()
 
 
 class AdminService:

@@ -3,23 +3,31 @@
 Rules of this file:
 - an operation that is refused here gets its error in its place and does not hold up the others;
 - the node gets one list of requests per turn, from however many batches;
+- operations are parsed and checked in order, within the gateway's time budget, and only a part of `limits.in_flight_bytes_max` ahead
+  of their results. A parsed operation takes up to forty times its bytes on the wire;
 - answers are bounded. A result beyond the bound is replaced by an error, never cut off;
 - a batch is complete when every operation has its result. Only then is its owner told.
 """
 
+from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from raftcache.edge.handlers import Peer
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.gateway import Gateway, too_much_unfinished
 from raftcache.gateway.order import SlotOrder
+from raftcache.gateway.parsing import SentOperation, parse
 from raftcache.gateway.replies import fitted, left_out
 from raftcache.gateway.translation import decode, fill_result, translation_of
 from raftcache.ids import Slot
 from raftcache.kv.operations import Operation, value_bytes
 from raftcache.node.api import Reply
 from raftcache.v1 import kv_pb2
+
+RUNNER_SHARE: Final = 4
+"""One stream or batch parses no further while its operations in flight hold this part of `limits.in_flight_bytes_max`."""
 
 
 class Batch:
@@ -52,14 +60,24 @@ class Batch:
         return fitted(self.response, self.reply_bytes_max)
 
 
-_Token = tuple[Batch, kv_pb2.OperationResult, Operation, Slot]
-"""The token of a request: where its result goes, and the operation."""
+_Token = tuple[Batch, kv_pb2.OperationResult, Operation, Slot, int]
+"""The token of a request: where its result goes, the operation, and the bytes that it is counted with."""
+
+
+class _Unread:
+    """The operations of a batch that are not checked yet."""
+
+    __slots__ = ("batch", "deadline_ns", "namespace", "operations")
+
+    def __init__(self, batch: Batch, operations: list[SentOperation], namespace: str, deadline_ns: int) -> None:
+        self.batch = batch
+        self.operations = deque(operations)
+        self.namespace = namespace
+        self.deadline_ns = deadline_ns
 
 
 class BatchRunner:
     """Runs the batches of one stream, or the one batch of a unary call, in order by slot. Is a `ReplySink`."""
-
-    __slots__ = ("_gateway", "_on_complete", "_order", "_peer", "_stopped", "unfinished_bytes")
 
     def __init__(self, gateway: Gateway, peer: Peer, on_complete: Callable[[list[Batch]], None]) -> None:
         self._gateway = gateway
@@ -67,32 +85,73 @@ class BatchRunner:
         self._on_complete = on_complete
         self._order = SlotOrder()
         self._stopped = False
+        self._unread: deque[_Unread] = deque()
+        self._deferred = False
+        """Whether it waits in the queue of the gateway's time budget."""
+        self._request_bytes = 0
+        """Bytes of its operations that were checked and have no result yet."""
         self.unfinished_bytes = 0
         """Bytes of values in incomplete answers."""
 
-    def add(self, batch: Batch, sent: kv_pb2.BatchRequest | kv_pb2.PipelineRequest, deadline_ns: int) -> None:
-        """Checks and queues a batch; `flush` hands it over. Every operation gets a result or a request."""
-        gateway, peer, admit, results = self._gateway, self._peer, self._order.admit, batch.response.results
-        namespace = sent.namespace
-        for item in sent.operations:
-            result = results.add()
-            try:
-                translation, message = translation_of(item)
-                decoded = decode(translation, message, gateway.routes, namespace)
-                request = gateway.request(peer, translation.method, decoded, deadline_ns)
-            except RaftCacheError as error:
-                fill_detail(result.error, error)
-                continue
-            token: _Token = (batch, result, request.operation, request.slot)
-            request.token = token
-            admit(request)
-            batch.remaining += 1
+    def add(self, batch: Batch, operations: list[SentOperation], namespace: str, deadline_ns: int) -> None:
+        """Queues a batch; `flush` begins it. Every operation gets a result. Raises: `Overloaded`, and then queues nothing."""
+        unfinished, bytes_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
+        if unfinished.request_bytes and unfinished.request_bytes + batch.bytes > bytes_max:
+            raise too_much_unfinished("batch", bytes_max)
+        if operations:
+            batch.remaining = len(operations)
+            unfinished.request_bytes += batch.bytes
+            self._unread.append(_Unread(batch, operations, namespace, deadline_ns))
 
     def flush(self) -> None:
-        """Hands the requests that are ready to the node."""
+        """Hands the requests that are ready to the node. The owner is told of batches whose operations were all refused here."""
+        self._go_on([])
+
+    def _resume(self) -> None:
+        self._deferred = False
+        self._go_on([])
+
+    def _go_on(self, complete: list[Batch]) -> None:
+        gateway = self._gateway
+        share_bytes = gateway.settings.unfinished_bytes_max // RUNNER_SHARE
+        while self._unread and self._request_bytes <= share_bytes and not self._deferred:
+            if gateway.budget.spent():
+                self._deferred = True
+                gateway.budget.defer(self._resume)
+            else:
+                self._read_one(self._unread[0], complete)
         ready = self._order.take_ready()
         if ready:
-            self._gateway.node.submit(ready, self)
+            gateway.node.submit(ready, self)
+        if complete:
+            self._on_complete(complete)
+
+    def _read_one(self, unread: _Unread, complete: list[Batch]) -> None:
+        """Gives the next operation a request, or its refusal as a result."""
+        gateway, batch, item = self._gateway, unread.batch, unread.operations.popleft()
+        unfinished, bytes_max = gateway.unfinished, gateway.settings.unfinished_bytes_max
+        if not unread.operations:
+            self._unread.popleft()
+            unfinished.request_bytes -= batch.bytes
+        result = batch.response.results.add()
+        try:
+            if unfinished.request_bytes > 2 * bytes_max:
+                raise too_much_unfinished("operation", bytes_max)
+            translation, message = translation_of(
+                parse(kv_pb2.Operation.FromString, item) if isinstance(item, bytes) else item
+            )
+            decoded = decode(translation, message, gateway.routes, unread.namespace)
+            request = gateway.request(self._peer, translation.method, decoded, unread.deadline_ns)
+        except RaftCacheError as error:
+            fill_detail(result.error, error)
+            self._count_result(batch, complete)
+            return
+        request_bytes = request.operation.request_bytes()
+        self._request_bytes += request_bytes
+        unfinished.request_bytes += request_bytes
+        token: _Token = (batch, result, request.operation, request.slot, request_bytes)
+        request.token = token
+        self._order.admit(request)
 
     def deliver(self, replies: list[Reply]) -> None:
         """Takes the node's replies; tells the owner of batches that are complete by them."""
@@ -103,7 +162,9 @@ class BatchRunner:
         setting_max = self._gateway.settings.batch_reply_bytes_max
         unfinished, unfinished_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
         for reply in replies:
-            batch, result, operation, slot = _token_of(reply)
+            batch, result, operation, slot, request_bytes = _token_of(reply)
+            self._request_bytes -= request_bytes
+            unfinished.request_bytes -= request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
             if size and batch.reply_bytes + size > min(setting_max, batch.reply_bytes_max):
                 by_setting = batch.reply_bytes + size > setting_max
@@ -115,26 +176,33 @@ class BatchRunner:
                 fill_detail(result.error, too_large, reply.shard)
             elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
                 fill_detail(result.error, too_much_unfinished("key", unfinished_max), reply.shard)
+            elif size and unfinished.bytes + size > 2 * unfinished_max:
+                # The result of a write cannot simply be asked for again, so it gets more room.
+                dropped = left_out(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
+                fill_detail(result.error, dropped, reply.shard)
             else:
                 batch.reply_bytes += size
                 unfinished.bytes += size
                 self.unfinished_bytes += size
                 fill_result(result, operation, reply, hints)
             answered(slot)
-            batch.remaining -= 1
-            if not batch.remaining:
-                unfinished.bytes -= batch.reply_bytes
-                self.unfinished_bytes -= batch.reply_bytes
-                complete.append(batch)
-        self.flush()
-        if complete:
-            self._on_complete(complete)
+            self._count_result(batch, complete)
+        self._go_on(complete)
+
+    def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
+        batch.remaining -= 1
+        if not batch.remaining:
+            self._gateway.unfinished.bytes -= batch.reply_bytes
+            self.unfinished_bytes -= batch.reply_bytes
+            complete.append(batch)
 
     def stop(self) -> None:
         """The caller is gone: waiting requests are dropped, and so are late replies."""
         self._stopped = True
         self._gateway.unfinished.bytes -= self.unfinished_bytes
-        self.unfinished_bytes = 0
+        self._gateway.unfinished.request_bytes -= self._request_bytes + sum([each.batch.bytes for each in self._unread])
+        self.unfinished_bytes = self._request_bytes = 0
+        self._unread.clear()
         self._order.forget_waiting()
 
 

@@ -1,12 +1,9 @@
 """What all services of a gateway share, and the checks that every operation passes on its way to the node."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import TypeVar
 
-from google.protobuf.message import DecodeError, Message
-
-from raftcache.clock import NS_PER_MS, Clock
+from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.edge.handlers import NO_DEADLINE, Peer
 from raftcache.errors import (
     BatchTooLarge,
@@ -23,9 +20,8 @@ from raftcache.gateway.translation import Decoded
 from raftcache.kv.limits import KvLimits
 from raftcache.kv.operations import Operation
 from raftcache.node.api import Request, Submit
+from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
-
-AnyMessage = TypeVar("AnyMessage", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +51,16 @@ class GatewaySettings:
 
 @dataclass(slots=True)
 class Unfinished:
-    """Bytes of values held in incomplete answers to batches and scans, of all callers."""
+    """What the batches and scans of all callers hold in memory until they are answered."""
 
     bytes: int = 0
+    """Bytes of the values in their incomplete answers."""
+    request_bytes: int = 0
+    """Bytes of the operations of batches that have no result yet, parsed or not."""
+
+
+def _never_spent() -> SharedBudget:
+    return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,8 @@ class Gateway:
     unfinished: Unfinished = field(default_factory=Unfinished)
     tracing: bool = False
     """Whether this node makes spans. If not, nobody looks for a caller's trace context."""
+    budget: SharedBudget = field(default_factory=_never_spent)
+    """The time of one turn of the event loop for reading batches and beginning admin calls. The default needs no event loop."""
 
     def deadline_of(self, deadline_ns: int, now_ns: int) -> int:
         """The deadline that a caller's `deadline_ns` comes to. Raises: `DeadlineExpired`."""
@@ -161,16 +166,8 @@ def _fields_of(method: str) -> Collection[str]:
 
 
 def too_much_unfinished(what: str, bytes_max: int) -> Overloaded:
-    """The error for a value that would have to wait in memory for the rest of its answer."""
+    """The error for a value or an operation that would have to wait in memory for the rest of its batch or scan."""
     return Overloaded(
-        f"answers to unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: ask for this {what} again later",
+        f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: ask for this {what} again later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
-
-
-def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:
-    """The protobuf message in `data`. Raises: `InvalidRequest`."""
-    try:
-        return from_string(data)
-    except DecodeError as error:
-        raise InvalidRequest(f"the request is not a valid message of its type: {error}") from error

@@ -18,7 +18,8 @@ from raftcache.edge.handlers import Answer, Call, CallSink, Refusal, StreamSink
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.batches import Batch, BatchRunner
 from raftcache.gateway.errors import refusal_of
-from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.parsing import parse, parse_batch
 from raftcache.gateway.pipeline import Pipeline
 from raftcache.gateway.plain_requests import plain_key, plain_put, split_namespace
 from raftcache.gateway.puts import Part, put_batch
@@ -182,15 +183,16 @@ class _Attachment:
         if puts is not None:
             self._requests += puts.requests()
             return
-        request = parse(kv_pb2.BatchRequest.FromString, call.message)
-        gateway.check_count(len(request.operations))
-        batch = Batch(kv_pb2.BatchResponse(), len(request.operations), len(call.message), reply_bytes_max(call.peer))
+        operations_max = gateway.settings.batch_operations_max
+        request, operations = parse_batch(kv_pb2.BatchRequest.FromString, call.message, operations_max)
+        gateway.check_count(len(operations))
+        batch = Batch(kv_pb2.BatchResponse(), len(operations), len(call.message), reply_bytes_max(call.peer))
 
         def on_complete(_: list[Batch]) -> None:
             self._answer(call, batch.encoded())
 
         runner = BatchRunner(gateway, call.peer, on_complete)
-        runner.add(batch, request, deadline_ns)
+        runner.add(batch, operations, request.namespace, deadline_ns)
         if batch.remaining:
             runner.flush()
         else:

@@ -17,7 +17,8 @@ from raftcache.edge.handlers import NO_DEADLINE, Call, StreamSink
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.batches import Batch, BatchRunner
 from raftcache.gateway.errors import fill_detail, refusal_of
-from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.parsing import parse_batch
 from raftcache.gateway.replies import reply_bytes_max
 from raftcache.v1 import kv_pb2
 
@@ -116,21 +117,20 @@ class Pipeline:
 
     def _begin(self, data: bytes, now_ns: int, done: list[Batch]) -> None:
         """Starts one batch, or puts it among `done` if nothing of it reaches the node."""
-        request = parse(kv_pb2.PipelineRequest.FromString, data)
+        operations_max = self._gateway.settings.batch_operations_max
+        request, operations = parse_batch(kv_pb2.PipelineRequest.FromString, data, operations_max)
         response = kv_pb2.PipelineResponse(request_id=request.request_id)
-        batch = Batch(response, len(request.operations), len(data), self._reply_bytes_max)
+        batch = Batch(response, len(operations), len(data), self._reply_bytes_max)
         self._batches += 1
         self._unanswered += 1
         self._bytes += len(data)
-        self._operations += len(request.operations)
+        self._operations += len(operations)
         try:
             self._gateway.check_bytes("", data)
-            self._gateway.check_count(len(request.operations))
-            deadline_ns = self._deadline_of(request.timeout_ms, now_ns)
+            self._gateway.check_count(len(operations))
+            self._runner.add(batch, operations, request.namespace, self._deadline_of(request.timeout_ms, now_ns))
         except RaftCacheError as error:
             fill_detail(response.error, error)
-        else:
-            self._runner.add(batch, request, deadline_ns)
         if not batch.remaining:
             done.append(batch)
 

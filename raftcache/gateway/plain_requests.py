@@ -82,8 +82,8 @@ def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | No
         return None
 
 
-def plain_puts(data: bytes) -> Puts | None:
-    """The puts of a `BatchRequest` that has nothing else.
+def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
+    """The puts of a `BatchRequest` that has nothing else, and at most `puts_max` of them.
 
     Most batches hold puts of one size: what stands before the key, and between key and value, is then the same each time.
     """
@@ -96,7 +96,7 @@ def plain_puts(data: bytes) -> Puts | None:
     head = between = b""
     key_at = key_end = value_at = value_end = size = ttl_ms = 0
     try:
-        while at < end:
+        while at < end and len(keys) < puts_max:
             # Compiled, slices are faster than `startswith`.
             if not (head and data[at : at + key_at] == head and data[at + key_end : at + value_at] == between):
                 if data[at] != _OPERATION:

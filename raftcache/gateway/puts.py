@@ -47,11 +47,11 @@ from raftcache.v1 import kv_pb2
 def put_batch(gateway: Gateway, call: Call, deadline_ns: int) -> PutBatch | None:
     """The call as a batch of plain puts, if it is one."""
     message, name = split_namespace(call.message)
-    puts = plain_puts(message)
+    puts = plain_puts(message, gateway.settings.batch_operations_max)
     if puts is None:
         return None
     keys, values = puts.keys, puts.values
-    if not 0 < len(keys) <= gateway.settings.batch_operations_max or not all_fit(keys, values, gateway.kv_limits):
+    if not keys or not all_fit(keys, values, gateway.kv_limits):
         return None
     owners = gateway.routes.slot_owners()
     shards = [owners[slot_of(key)] for key in keys]

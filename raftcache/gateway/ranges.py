@@ -18,7 +18,8 @@ from typing import Final
 from raftcache.edge.handlers import Call, Refusal
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.errors import refusal_of
-from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.parsing import parse
 from raftcache.gateway.scan import all_shards, client_shard
 from raftcache.gateway.translation import failure_of
 from raftcache.ids import Revision, ShardId

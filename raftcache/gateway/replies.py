@@ -55,7 +55,7 @@ def fitted(
 def left_out(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:
     """The error in place of a result that does not fit: into `setting`, or else into what the caller receives."""
     if setting:
-        limit = f"the values in the answer to one batch are limited to {setting}, {bytes_max} bytes"
+        limit = f"the values in answers to batches are limited by {setting}, {bytes_max} bytes"
     else:
         limit = f"this client takes answers of {bytes_max} bytes, unless its metadata says more as {_FIELD}"
     facts = {"setting": setting or _FIELD, "limit": str(bytes_max)}

@@ -25,12 +25,13 @@ from collections.abc import Callable
 from raftcache.edge.handlers import Call, Refusal
 from raftcache.errors import InvalidRequest, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.errors import refusal_of
-from raftcache.gateway.gateway import Gateway, parse, too_much_unfinished
+from raftcache.gateway.gateway import Gateway, too_much_unfinished
+from raftcache.gateway.parsing import parse
 from raftcache.gateway.replies import reply_bytes_max
 from raftcache.gateway.translation import consistency_of, failure_of, fill_entry, fill_header
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.kv.operations import KeyEntry, Scan, ScanResult
-from raftcache.kv.slots import SHARD_WIDE
+from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.node.api import Reply, Request
 from raftcache.v1 import kv_pb2
 
@@ -232,6 +233,8 @@ def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
         at += _PLACE_HEAD.size + size
         if at > len(token):
             raise _bad_token("it is cut short")
+        if shard in places or len(places) == SLOT_COUNT:
+            raise _bad_token("it is not one that this release gives out")
         places[ShardId(shard)] = token[at - size : at]
     if (
         token[0] not in (_PLACE, _COUNT_PLACES)

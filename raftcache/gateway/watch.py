@@ -15,7 +15,8 @@ from typing import Final
 from raftcache.edge.handlers import Call, StreamSink, stopping
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.errors import fill_detail, refusal_of
-from raftcache.gateway.gateway import Gateway, parse
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.parsing import parse
 from raftcache.gateway.translation import SERVICE, fill_entry
 from raftcache.kv.changes import ChangeKind
 from raftcache.kv.operations import Scan
@@ -59,7 +60,10 @@ class WatchStream:
         self._watches = watches
         self._peer = call.peer
         self._sink = sink
-        self._open: dict[int, tuple[Watches, Watcher]] = {}
+        self._open: dict[int, Watcher] = {}
+        self._cursors: dict[int, int] = {}
+        """How many cursors each open watcher has, by its id."""
+        self._cursors_total = 0
         self._untaken: deque[int] = deque()
         """Bytes of each response that the transport has not taken, in order."""
         self._untaken_bytes = 0
@@ -72,6 +76,11 @@ class WatchStream:
     def reading(self) -> bool:
         """Whether there is room for responses."""
         return not self._full
+
+    @property
+    def has_room(self) -> bool:
+        """Whether its watchers take events. Those of a stream that is over take none while they wait to be ended."""
+        return not (self._full or self._over)
 
     def receive(self, messages: list[bytes]) -> None:
         """Takes requests."""
@@ -94,20 +103,23 @@ class WatchStream:
             self._untaken_bytes -= self._untaken.popleft()
         if self._full and self._untaken_bytes <= UNTAKEN_BYTES_MAX // 2 and not self._over:
             self._full = False
-            for watches, watcher in self._open.values():
-                watches.resume(watcher)
+            if paused := [watcher for watcher in self._open.values() if watcher.paused]:
+                self._watches().for_each(paused, self._watches().resume)
             self._sink.resume()
 
     def drain(self) -> None:
         """The server is stopping. Each watcher gets its newest position."""
         self._half_closed = False
-        self._end_all(stopping())
+        for watcher in list(self._open.values()):
+            self._watches().end(watcher, stopping())
         self._finish(stopping())
 
     def cancel(self) -> None:
         """The client is gone."""
         self._over = True
-        self._end_all(None)
+        watchers, self._open = list(self._open.values()), {}
+        if watchers:
+            self._watches().for_each(watchers, self._watches().end)
 
     def send(self, response: watch_pb2.WatchResponse, events: bytes = b"") -> None:
         """Queues one response."""
@@ -121,6 +133,7 @@ class WatchStream:
     def forget(self, watch_id: int) -> None:
         """The watcher has had its last response."""
         self._open.pop(watch_id, None)
+        self._cursors_total -= self._cursors.pop(watch_id, 0)
         if self._half_closed and not self._open:
             self._finish(None)
 
@@ -133,9 +146,9 @@ class WatchStream:
         elif not (request.cancel or request.progress):
             raise InvalidRequest("set one of create, cancel and progress", metadata={"field": "action"})
         elif request.watch_id in self._open:
-            watches, watcher = self._open[request.watch_id]
+            watcher = self._open[request.watch_id]
             if request.cancel:
-                watches.end(watcher)
+                self._watches().end(watcher)
             elif not watcher.unconfirmed:
                 watcher.sink.progressed(watcher.position())
 
@@ -148,15 +161,13 @@ class WatchStream:
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
             scan.check(gateway.kv_limits)
             gateway.authorize(self._peer, WATCH, scan)
-            watches = self._watches()
-            watcher = watches.open(selection, sink, position=create.position, progress_ms=create.progress_ms)
-            self._open[watch_id] = watches, watcher
+            watcher = self._open[watch_id] = self._watches().open(
+                selection, sink, position=create.position, progress_ms=create.progress_ms, held=self._cursors_total
+            )
+            self._cursors[watch_id] = len(watcher.cursors)
+            self._cursors_total += len(watcher.cursors)
         except RaftCacheError as error:
             sink.ended(error, "")
-
-    def _end_all(self, error: RaftCacheError | None) -> None:
-        for watches, watcher in list(self._open.values()):
-            watches.end(watcher, error)
 
     def _finish(self, error: RaftCacheError | None) -> None:
         if not self._over:
@@ -173,7 +184,7 @@ class _Responses:
         self._previous = previous
 
     def has_room(self) -> bool:
-        return self._stream.reading
+        return self._stream.has_room
 
     def created(self, position: str) -> None:
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position, created=True))

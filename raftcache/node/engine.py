@@ -88,7 +88,6 @@ from raftcache.node.succession import Successions
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.timekeeping import Timekeeping
 from raftcache.node.watches import Watches
-from raftcache.raft.log import data_bytes_of
 from raftcache.raft.messages import (
     Append,
     Heartbeat,
@@ -97,6 +96,7 @@ from raftcache.raft.messages import (
     Message,
     Ready,
     Role,
+    data_bytes_of,
 )
 from raftcache.storage.kept_files import KeptFiles
 from raftcache.storage.wal import Wal

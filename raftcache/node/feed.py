@@ -18,7 +18,7 @@ from raftcache.clock import Clock
 from raftcache.errors import Compacted, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.kv.position import SlotRanges
-from raftcache.node.history import Histories, Page
+from raftcache.node.history import Histories, Page, data_bytes_of
 from raftcache.node.history_exchange import HistoryExchange
 from raftcache.node.watcher import Cohort, Cursor, Events, Watcher
 
@@ -136,10 +136,12 @@ class Feed:
                 for audience in audiences:
                     events = Events(self.shard, [change for change in changes if audience.selection.matches(change)])
                     yield len(changes)
+                    # Each watcher gets a copy of the events. A KiB costs about as much as looking at a change.
+                    cost = WATCHER_COST + (sum([data_bytes_of(change) for change in events.changes]) >> 10)
                     for cursor in list(audience.cursors) if events.changes else []:
                         if cursor.cohort is cohort:
                             self._tell(cursor, cursor.unseen(events), page.through)
-                            yield WATCHER_COST
+                            yield cost
             cohort.revision = page.through
             self._merge(cohort)
             yield WATCHER_COST + len(page.changes)

@@ -12,10 +12,10 @@ Rules of this file:
 import struct
 from collections.abc import Callable
 
-from raftcache.errors import RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.kv.codec import decode_operation, encode_operation
-from raftcache.kv.operations import GetResult, ScanResult, SessionStamp, result_bytes
+from raftcache.kv.operations import GetResult, Result, ScanResult, SessionStamp, result_bytes, value_bytes
 from raftcache.kv.result_codec import decode_outcome, encode_outcome
 from raftcache.kv.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.node.api import AnswerRoom, Consistency, Reply, Request
@@ -23,6 +23,9 @@ from raftcache.node.api import AnswerRoom, Consistency, Reply, Request
 FORMAT = 1
 REPLY_BYTES_MAX = 4 << 20
 """What is read for one payload, but for the one read that is always let through."""
+WRITE_REPLY_BYTES_MAX = 64 << 20
+"""Beyond it the results of one payload are replaced by errors. A sender asks for half of it at most, but cannot know the size of the
+result that a session has kept for a repeated write."""
 AGAIN = {"again": "payload"}
 """Metadata of the refusal of a read whose reply did not fit; the sender asks again, at once where others did fit."""
 _HEAD = struct.Struct("<BII")  # format, shard, count
@@ -182,15 +185,25 @@ class AnswerSink:
         self._bytes = 0
 
     def deliver(self, replies: list[Reply]) -> None:
+        size = 0
+        for reply in replies:
+            if not isinstance(reply.result, RaftCacheError):
+                if self._bytes + size > WRITE_REPLY_BYTES_MAX and value_bytes(reply.result):
+                    reply.result = _left_out(reply.result)
+                else:
+                    size += result_bytes(reply.result)
         self._replies.extend(replies)
         assert len(self._replies) <= self._expected, f"{len(self._replies)} replies to {self._expected} requests"
         if len(self._replies) < self._expected:
-            size = sum(result_bytes(reply.result) for reply in replies if not isinstance(reply.result, RaftCacheError))
             self._bytes += size
             self._collected(size)
             return
         self._collected(-self._bytes)
         self._respond(encode_replies(self._shard, self._replies, bytes_max=REPLY_BYTES_MAX))
+
+
+def _left_out(result: Result) -> RaftCacheError:
+    return OutcomeUnknown(f"the result, of {value_bytes(result)} bytes, did not fit into one message between nodes")
 
 
 def _position(reply: Reply) -> int:

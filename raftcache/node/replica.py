@@ -27,8 +27,7 @@ from raftcache.node.surroundings import Surroundings
 from raftcache.node.tracing import EntryTraces
 from raftcache.node.writes import Writes
 from raftcache.raft.core import Raft
-from raftcache.raft.log import data_bytes_of
-from raftcache.raft.messages import Entry, EntryKind, Ready, Role
+from raftcache.raft.messages import Entry, EntryKind, Ready, Role, data_bytes_of
 from raftcache.storage.state import StateStore
 from raftcache.storage.wal import ReplicaLog
 from raftcache.time_budget import WorkBudget

@@ -29,13 +29,18 @@ from raftcache.node.settings import MS
 from raftcache.node.supervised_sink import SupervisedSink
 from raftcache.node.surroundings import Surroundings
 from raftcache.node.watcher import Cursor, Selection, Watcher, WatchSink
+from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
-CURSORS_MAX: Final = 200_000
-"""A watcher of one key has one, any other has one for each shard: room for 10,000 prefixes over 16 shards."""
+CURSOR_BYTES: Final = 2_000
+"""The memory of a watcher of one key, with its cursor."""
 COST_PER_TURN: Final = 32 * WATCHER_COST
 """A write to one of many connections takes 160 us, so 32 hold the event loop for 5 ms."""
 COST_PER_APPLIED: Final = 3
 """More for each change that the turn has applied, or writers would outrun watchers: to sort it, to send it, and to catch up."""
+BUDGET_NS: Final = 3 * TURN_BUDGET_NS
+"""The time of one turn, whatever the costs allow. It is three times that of applying, for the same reason."""
+AT_ONCE_MAX: Final = 64
+"""Watchers that `for_each` deals with before it returns."""
 PAUSE_NS_MAX: Final = 10_000 * MS
 """A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
 
@@ -62,6 +67,8 @@ class Watches:
         self._agenda = agenda
         self._submit = submit
         self._cursors = 0
+        self._cursors_max = surroundings.settings.watch_cursors_max
+        self._budget = TimeBudget(self._clock, BUDGET_NS)
         self._feeds: dict[ShardId, Feed] = {}
         self._work: deque[Iterator[int]] = deque()
         """Each yields what its steps cost."""
@@ -71,15 +78,22 @@ class Watches:
 
     # --- What a front asks --------------------------------------------------------------------------------------------
 
-    def open(self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0) -> Watcher:
+    def open(
+        self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
+    ) -> Watcher:
         """Begins to watch after a position, or from now. The sink is first called in a later turn.
+
+        `held` is the number of cursors that the same client has already. It may take four fifths of those that others have left.
 
         Raises: `InvalidRequest`, `Overloaded`, `Unavailable`.
         """
         directory = self._places.directory
         slots = self._slots_of(selection)
-        if self._cursors + len(slots) > CURSORS_MAX:
-            raise Overloaded(f"this node serves {CURSORS_MAX} watchers, counted once per shard: use another node")
+        if self._cursors + len(slots) + held // 4 > self._cursors_max:
+            raise Overloaded(
+                f"this node serves {self._cursors_max} watchers, counted once per shard, and one stream gets four fifths of those "
+                "that are free: use another node"
+            )
         start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])
         if start.cluster != directory.cluster:
             raise bad_position("comes from another cluster")
@@ -105,6 +119,19 @@ class Watches:
         """Its sink has room again."""
         while watcher.paused:
             self._join(watcher.paused.pop())
+
+    def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
+        """Calls `act`, such as `end` or `resume`, for the first watchers now, and for the others in later turns."""
+
+        def later() -> Iterator[int]:
+            for watcher in watchers[AT_ONCE_MAX:]:
+                act(watcher)
+                yield WATCHER_COST // 8
+
+        for watcher in watchers[:AT_ONCE_MAX]:
+            act(watcher)
+        if len(watchers) > AT_ONCE_MAX:
+            self._begin(later())
 
     def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
         """Tells the sink, and forgets the watcher. May be called again."""
@@ -210,7 +237,9 @@ class Watches:
             self.exchange.release(shard)
             if shard in self._feeds:
                 self._enlist(self._feeds[shard])
-        while self._work and spent < budget:
+        if self._work:
+            self._budget.restart()
+        while self._work and spent < budget and not (spent and self._budget.spent()):
             cost = next(self._work[0], None)
             if cost is None:
                 self._work.popleft()

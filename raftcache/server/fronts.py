@@ -34,6 +34,7 @@ from raftcache.server.limits import client_limits, gateway_settings, kv_limits
 from raftcache.server.listening import listening
 from raftcache.server.reporting import Reporting
 from raftcache.storage.data_directory import NO_CLUSTER
+from raftcache.time_budget import SharedBudget
 from raftcache.transport.tls import ClientPortTls
 
 MESSAGE_SLACK_BYTES = 64 << 10
@@ -124,6 +125,7 @@ def fronts_of(
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
         tracing=tracer.active,
+        budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
     )
     clients = Clients(
         client_limits(config, descriptors_max=descriptors_max),

@@ -10,6 +10,7 @@ from raftcache.edge.clients import ClientLimits
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.kv.limits import KvLimits
 from raftcache.node.settings import EngineSettings
+from raftcache.node.watches import CURSOR_BYTES
 from raftcache.server.memory import reserve_of
 from raftcache.storage.wal import WalConfig
 from raftcache.transport.local_node import PeerSettings
@@ -69,6 +70,7 @@ def engine_settings(config: Config) -> EngineSettings:
         patience_ns=limits.patience_ms * NS_PER_MS,
         memtable_bytes=storage.memtable_bytes,
         watch_history_bytes=storage.watch_history_bytes,
+        watch_cursors_max=min(EngineSettings().watch_cursors_max, limits.memory_bytes_max // 8 // CURSOR_BYTES),
         log_bytes_per_checkpoint=storage.log_bytes_per_checkpoint,
         trailing_log_bytes=storage.trailing_log_bytes,
         log_bytes_max=storage.log_bytes_max,

@@ -9,10 +9,10 @@ from raftcache.kv.changes import Change, ChangeKind
 from raftcache.kv.operations import Put
 from raftcache.kv.position import Position
 from raftcache.kv.slots import SLOT_COUNT
-from raftcache.node import watches
 from raftcache.node.history import CHUNK_BYTES, PAGE_BYTES, Page
 from raftcache.node.namespace_administration import NamespaceAdministrator
 from raftcache.node.namespace_list import NamespaceChange
+from raftcache.v1.watch_pb2 import WatchCreate
 from tests.node.nodes import Nodes, administer
 from tests.node.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
 from tests.node.watching import GATEWAY, Stream
@@ -48,10 +48,9 @@ def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
     assert "dropped" in named.watch(namespace="n", position=named.last.position).last.error.message
 
 
-def test_a_stream_that_breaks_during_a_delivery_frees_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stream_that_breaks_during_a_delivery_frees_its_room() -> None:
     """etcd #18879 and #6134: watchers that vanished together blocked new ones, and leaked."""
-    monkeypatch.setattr(watches, "CURSORS_MAX", 50)
-    nodes = Nodes(1)
+    nodes = Nodes(1, watch_cursors_max=62)
     node = nodes.lead()
     stream = Stream(node)
     for number in range(50):
@@ -62,8 +61,24 @@ def test_a_stream_that_breaks_during_a_delivery_frees_its_room(monkeypatch: pyte
     stream.ask(49, cancel=True)
     assert [] == stream.keys(49)
     stream.handler.cancel()
+    assert not node.engine.watches.watchers
     stream = watching(node)
     assert put_many(nodes, 1, 1) == stream.keys()
+
+
+def test_one_stream_leaves_watchers_to_others() -> None:
+    """A stream is refused at four fifths of the node's watchers, and when it breaks they are all ended, if not in one turn."""
+    nodes = Nodes(1, watch_cursors_max=100)
+    node = nodes.lead()
+    greedy = Stream(node)
+    for number in range(100):
+        greedy.ask(number, create=WatchCreate())
+    assert 20 == [response.error.reason for response in greedy.read()].count("OVERLOADED")
+    assert watching(node).last.created
+    greedy.handler.cancel()
+    assert len(node.engine.watches.watchers) > 1
+    nodes.run()
+    assert 1 == len(node.engine.watches.watchers)
 
 
 def test_a_full_stream_gets_no_progress_marks() -> None:

@@ -215,7 +215,7 @@ def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any]
     assert stream.watch().last.created
 
 
-def test_watchers_need_permission_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_need_permission_and_room() -> None:
     """Each has its reason."""
 
     class Nobody:
@@ -224,7 +224,7 @@ def test_watchers_need_permission_and_room(monkeypatch: pytest.MonkeyPatch) -> N
 
     node = Nodes(1).lead()
     assert "b'a' to b'b'" == Stream(node, replace(GATEWAY, authorizer=Nobody())).watch(prefix=b"a").last.error.message
-    monkeypatch.setattr(watches, "CURSORS_MAX", 1)
+    node = Nodes(1, watch_cursors_max=1).lead()
     assert "OVERLOADED" == watching(node).watch(1).last.error.reason
 
 

@@ -717,7 +717,7 @@ def applied_index_apart(patch: Patches) -> None:
 def checkpoint_of_a_mixture(patch: Patches) -> None:
     def flush(self: StateUpkeep, replica: Replica, then: Callable[[], None]) -> None:
         machine = replica.machine
-        if machine is not None and not machine.storing:
+        if machine is not None and not (machine.storing or machine.mid_entry):
             machine.begin_flush()
             machine.flushed = machine._position()
             self._storing[replica.replica_id] = replica

@@ -174,7 +174,7 @@ class _Scene:
             assert buffered <= allowed, f"{buffered} bytes of requests, {allowed} allowed"
             in_flight += sum(isinstance(call, StreamCall) or call.submitted for call in calls)
             if client.connected:
-                held = connection.buffered + connection.http2.sender.unsent
+                held = connection.buffered + len(connection._unparsed) + connection.http2.sender.unsent
                 assert held == connection.held, f"{connection.held} counted, {held} held"
         assert in_flight == clients.in_flight <= _LIMITS.in_flight_max, (
             f"{clients.in_flight} counted, {in_flight} in flight"

@@ -1,0 +1,127 @@
+"""Protobuf requests, parsed within bounded time and memory.
+
+A field may take two bytes on the wire, and a hundred bytes and several microseconds once it is parsed and translated. So the size of a
+request does not bound its cost. The fields of a large request are counted before it is parsed, and a large batch is parsed one
+operation at a time.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.v1 import kv_pb2
+
+FIELDS_MAX: Final = 16_384
+"""Of one request or one operation of a batch, nested ones included. A transaction has about 1,800 with the default of
+`limits.transaction_operations_max`, and 14,000 with the highest value of that setting."""
+UNCOUNTED_BYTES_MAX: Final = 2 * FIELDS_MAX
+"""A message of this size is parsed at once: only packed numbers take less than two bytes each."""
+
+_VARINT: Final = 0
+_FIXED64: Final = 1
+_LENGTH_DELIMITED: Final = 2
+_FIXED32: Final = 5
+"""The wire types of proto3 (https://protobuf.dev/programming-guides/encoding/)."""
+
+AnyMessage = TypeVar("AnyMessage", bound=Message)
+SentOperation = kv_pb2.Operation | bytes
+"""An operation of a batch, which is either parsed or still to be parsed."""
+
+
+def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:
+    """Returns the protobuf message in `data`. Raises: `InvalidRequest`; `BatchTooLarge` if it has more than `FIELDS_MAX` fields."""
+    if len(data) > UNCOUNTED_BYTES_MAX:
+        _check_fields(from_string(b"").DESCRIPTOR, data)
+    try:
+        return from_string(data)
+    except DecodeError as error:
+        raise _malformed(str(error)) from error
+
+
+def parse_batch(
+    from_string: Callable[[bytes], Any], data: bytes, operations_max: int
+) -> tuple[Any, list[SentOperation]]:
+    """Returns a `BatchRequest` or `PipelineRequest`, and its operations. Only the second result is sure to hold the operations.
+
+    If there are far more than `operations_max`, the list has only the first ones, but still more than that. Raises: as `parse`.
+    """
+    if len(data) <= UNCOUNTED_BYTES_MAX:
+        request = parse(from_string, data)
+        return request, list(request.operations)
+    number = from_string(b"").DESCRIPTOR.fields_by_name["operations"].number
+    operations: list[SentOperation] = []
+    others: list[bytes] = []
+    at = 0
+    while at < len(data) and len(operations) <= operations_max + FIELDS_MAX:
+        tag, begin, end = _field(data, at, len(data))
+        if tag == number << 3 | _LENGTH_DELIMITED:
+            operations.append(data[begin:end])
+        elif len(others) < FIELDS_MAX:
+            others.append(data[at:end])
+        else:
+            raise _too_many_fields()
+        at = end
+    return parse(from_string, b"".join(others)), operations
+
+
+def _check_fields(descriptor: Any, data: bytes) -> None:
+    """Walks the message, and stops at the first field too many. Raises: `InvalidRequest`, `BatchTooLarge`."""
+    count = 0
+    messages: list[tuple[Any, int, int]] = [(descriptor, 0, len(data))]
+    while messages:
+        descriptor, at, message_end = messages.pop()
+        fields = descriptor.fields_by_number
+        while at < message_end:
+            tag, begin, at = _field(data, at, message_end)
+            count += 1
+            field = fields.get(tag >> 3) if tag & 7 == _LENGTH_DELIMITED and begin < at else None
+            if field is not None and field.message_type is not None:
+                messages.append((field.message_type, begin, at))
+            elif field is not None and field.type not in (field.TYPE_BYTES, field.TYPE_STRING):
+                count += at - begin  # Packed numbers, of at least a byte each.
+            if count > FIELDS_MAX:
+                raise _too_many_fields()
+
+
+def _field(data: bytes, at: int, message_end: int) -> tuple[int, int, int]:
+    """Returns the tag of the field at `at`, and where its content begins and ends. Raises: `InvalidRequest`."""
+    tag, begin = _varint(data, at, message_end)
+    kind = tag & 7
+    if kind == _LENGTH_DELIMITED:
+        size, begin = _varint(data, begin, message_end)
+        end = begin + size
+    elif kind == _VARINT:
+        end = _varint(data, begin, message_end)[1]
+    elif kind in (_FIXED64, _FIXED32):
+        end = begin + (8 if kind == _FIXED64 else 4)
+    else:
+        raise _malformed(f"a field has the wire type {kind}")
+    if end > message_end or tag >> 32:
+        raise _malformed("a field is cut short, or its number is too large")
+    return tag, begin, end
+
+
+def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
+    """Returns the number at `at`, and where it ends. Raises: `InvalidRequest`."""
+    number = shift = 0
+    while at < end and shift < 64:
+        byte = data[at]
+        at += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, at
+        shift += 7
+    raise _malformed("a number is cut short or too long")
+
+
+def _malformed(why: str) -> InvalidRequest:
+    return InvalidRequest(f"the request is not a valid message of its type: {why}")
+
+
+def _too_many_fields() -> BatchTooLarge:
+    return BatchTooLarge(
+        f"the request has more than {FIELDS_MAX} protobuf fields, nested ones included: split it",
+        metadata={"limit": str(FIELDS_MAX)},
+    )
