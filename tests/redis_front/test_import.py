@@ -130,10 +130,10 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
-def test_a_far_expiry_is_cut_as_at_the_redis_port(both: Both) -> None:
+def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> None:
     """Programs write 9999999999 for "never"."""
     both.old.set("far", 1, exat=9_999_999_999)
-    both.new.set("direct", 1, exat=9_999_999_999)
+    both.new.set("direct", 1, ex=9_999_999_999)
     assert "1 TTLs were cut to 100 years" in both.run("import", both.url)
     assert round(both.new.ttl("direct"), -4) == round(both.new.ttl("far"), -4)
 
