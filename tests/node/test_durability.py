@@ -27,7 +27,7 @@ from raftcache.raft.messages import AppendReply, Ready, VoteReply
 from raftcache.storage.state import StateStore
 from raftcache.storage.wal import ReplicaWrite, Wal
 from tests.node.nodes import SHARD, Asked, Node, Nodes, administer, at_end_nothing_in_flight
-from tests.simulation.disk import SimulatedCrash
+from tests.simulation.disk import SECTOR_BYTES, SimulatedCrash
 
 
 def others(nodes: Nodes, node: Node) -> list[Node]:
@@ -233,6 +233,29 @@ def test_group_of_one_loses_nothing_to_a_power_cut(inline: bool) -> None:
         lost = [key for key, each in zip(acknowledged, found, strict=True) if getattr(each, "entry", None) is None]
         assert [] == lost, f"acknowledged, and gone after a power cut at step {step}"
     assert cuts > 10
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_power_cut_of_all_nodes_with_torn_sectors_needs_no_operator(count: int) -> None:
+    """Every node keeps a random half of the sectors of its last write. No node takes that for damage, and all go on serving."""
+    nodes = slow(count)
+    for round_ in range(5):
+        leader, key = nodes.lead(), b"k%d" % round_
+        assert isinstance(nodes.put(leader, key).result, WriteResult)
+        for node in nodes:
+            node.scheduler.hold = True
+        nodes.put(leader, b"torn", b"x" * 2_000 + bytes(2_000) + b"x" * 2_000)
+        for node in nodes:
+            path = node.engine.wal._tail.current.path
+            written, synced = node.disk.content(path), node.disk.survivor().content(path)
+            assert written != synced
+            sectors = [slice(at, at + SECTOR_BYTES) for at in range(0, len(written), SECTOR_BYTES)]
+            node.crash()
+            node.disk.damage(path, b"".join(nodes.random.choice([written, synced])[sector] for sector in sectors))
+        for node in nodes:
+            node.start()
+        assert nodes.get(nodes.lead(), key).result.entry is not None
+        assert [] == [event for node in nodes for event in node.observer.of("log_damaged")]
 
 
 # --- A full disk --------------------------------------------------------------------------------------------------
