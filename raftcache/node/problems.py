@@ -92,7 +92,7 @@ def _silent_node(directory: Directory, node: NodeId, *, displaced: bool) -> tupl
     ]
     if held:
         return "node_down", text + (
-            f"; its {held} replicas are being rebuilt on other nodes" if any(op.open for op in healing) else ""
+            f"; its replicas are being rebuilt on other nodes ({held} left)" if any(op.open for op in healing) else ""
         )
     rebuilt = any(op.state is OpState.DONE for op in healing)
     state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"

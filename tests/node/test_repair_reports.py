@@ -98,7 +98,9 @@ def test_status_follows_the_healing_of_a_dead_node() -> None:
     nodes = cluster("heal.after 1s", "balance off", "ops.moves-max 0")
     nodes[3].crash()
     nodes.until(lambda: bool(planned(nodes)), "healing to begin")
-    assert "node n3 (3) does not answer; its 2 replicas are being rebuilt on other nodes" == problems(nodes)[0].text
+    assert (
+        "node n3 (3) does not answer; its replicas are being rebuilt on other nodes (2 left)" == problems(nodes)[0].text
+    )
     configure(nodes, "ops.moves-max 4")
     nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "healing to end")
     assert "its replicas were rebuilt on other nodes: `raftcache node remove n3`" in problems(nodes)[0].text
