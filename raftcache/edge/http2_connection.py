@@ -100,6 +100,8 @@ class Http2Connection(asyncio.Protocol):
         self._wanting: deque[Http2Call] = deque()
         """Calls whose large messages wait for their turn."""
         self._ping_sent_ns = 0
+        self._idle_at_farewell = False
+        """No call was open when we said goodbye."""
         self._farewell_ns = 0
         """When we said that we are leaving; 0: not yet."""
         self._accepting = True
@@ -355,6 +357,10 @@ class Http2Connection(asyncio.Protocol):
         """Deadlines at each look. Now and then also: is the client there, and does it behave?"""
         if self.http2.streams:
             self._expire(now_ns)
+        elif self._is_unattended(now_ns):
+            self._accept_no_more()
+            self.flush()
+            self.abort()
         if now_ns - self._looked_ns < HOUSEKEEPING_NS or self._transport is None:
             return
         self._looked_ns = now_ns
@@ -379,6 +385,16 @@ class Http2Connection(asyncio.Protocol):
             self._accept_no_more()
             self.flush()
 
+    def _is_unattended(self, now_ns: int) -> bool:
+        """Whether the client has ignored our goodbye and has nothing left to receive. An idle connection in a blocking client's pool
+        is read by nobody, and a node that stops must not wait for it."""
+        return (
+            self._idle_at_farewell
+            and self.now_ns <= self._farewell_ns < now_ns - FAREWELL_NS
+            and self._transport is not None
+            and not self._transport.get_write_buffer_size()
+        )
+
     def _expire(self, now_ns: int) -> None:
         """Ends the calls whose time has passed."""
         late = [call for call in self.calls() if call.expires_ns <= now_ns]
@@ -395,7 +411,7 @@ class Http2Connection(asyncio.Protocol):
                 if isinstance(call, StreamCall):
                     call.drain()
         if not self._farewell_ns:
-            self._farewell_ns = now_ns
+            self._farewell_ns, self._idle_at_farewell = now_ns, not self.http2.streams
             self.http2.announce_end()
             self.http2.ping(_FAREWELL)
             self.flush()

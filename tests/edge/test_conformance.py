@@ -10,6 +10,7 @@ import pytest
 
 from raftcache.edge import http2_connection
 from raftcache.edge.clients import ClientLimits
+from raftcache.edge.http2_connection import LINGER_NS
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from raftcache.wire import http2_frames as frames
 from raftcache.wire.grpc_wire import framed
@@ -251,6 +252,17 @@ async def test_old_connections_end_and_no_call_fails() -> None:
             await bench.kv.Get(kv_pb2.GetRequest(key=b"k"))
     await bench.kv.Get(kv_pb2.GetRequest(key=b"k"))
     await bench.stop(1)
+
+
+async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_reads() -> None:
+    """An idle connection in a blocking client's pool acknowledges no goodbye and never hangs up."""
+    bench = await serving()
+    client = await WireClient.connect(bench.port)
+    await client.answer(client.call())
+    async with asyncio.timeout(LINGER_NS / 1e9 - 5):
+        await bench.stop(3600)
+    assert await client.until(frames.GOAWAY) is not None
+    await client.close()
 
 
 async def test_a_farewell_is_said_twice() -> None:
