@@ -3,7 +3,16 @@
 An IPv6 address stands in brackets (RFC 3986 §3.2.2). Names are not looked up here.
 """
 
+from collections.abc import Sequence
+from itertools import chain, zip_longest
+from typing import Any, TypeAlias
+
 PORT_MAX = 65_535
+ATTEMPT_DELAY_SECONDS = 0.25
+"""How long a connection to one address of a name may take before the next is tried as well (RFC 8305 §8)."""
+
+Resolved: TypeAlias = tuple[int, int, int, str, Any]
+"""One address of a name, as `socket.getaddrinfo` returns it."""
 
 
 def parse_address(text: str, *, port_min: int = 0, example_port: int = 7400) -> tuple[str, int]:
@@ -33,3 +42,10 @@ def format_address(address: tuple[str, int]) -> str:
     """The inverse of `parse_address`."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def by_turns(found: Sequence[Resolved]) -> list[Resolved]:
+    """The two families by turns, the preferred one first (RFC 8305 §4): one of them may lead nowhere as a whole."""
+    preferred = [each for each in found if each[0] == found[0][0]]
+    others = [each for each in found if each[0] != found[0][0]]
+    return [each for each in chain.from_iterable(zip_longest(preferred, others)) if each is not None]

@@ -9,14 +9,8 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Sequence
-from itertools import chain, zip_longest
-from typing import Any, Final, TypeAlias
 
-ATTEMPT_DELAY_SECONDS: Final = 0.25
-"""How long an address may take before the next is tried as well (RFC 8305 §8)."""
-
-_Resolved: TypeAlias = tuple[int, int, int, str, Any]
-"""As `socket.getaddrinfo` says it."""
+from raftcache.addresses import ATTEMPT_DELAY_SECONDS, Resolved, by_turns
 
 
 async def connected_socket(
@@ -27,7 +21,7 @@ async def connected_socket(
     `failed_before`: how many attempts in a row have come to nothing, perhaps after they were connected. A process that hangs, and a proxy
     with nobody behind it, take connections as well as anybody; so each attempt begins with another address.
     """
-    waiting = deque(_by_turns(await _resolve(loop, host, port)))
+    waiting = deque(by_turns(await _resolve(loop, host, port)))
     waiting.rotate(-failed_before)
     if len(waiting) == 1:
         return await _connect(loop, waiting[0])
@@ -63,12 +57,12 @@ def require_open(writer: asyncio.StreamWriter) -> None:
         raise ConnectionResetError("the connection was lost")
 
 
-async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[_Resolved]:
+async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[Resolved]:
     try:
         # What is an address already needs no thread to look it up.
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found: asyncio.Future[Sequence[_Resolved]] = loop.create_future()
+        found: asyncio.Future[Sequence[Resolved]] = loop.create_future()
     # A resolver that hangs does so for half a minute. In the loop's few threads other names would wait behind this one, and the end
     # of the process behind all that were ever asked for.
     lookup = threading.Thread(target=_look_up, args=(loop, found, host, port), name="raftcache-resolve", daemon=True)
@@ -79,8 +73,8 @@ async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Seq
     return await found
 
 
-def _look_up(loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[_Resolved]], host: str, port: int) -> None:
-    answer: Sequence[_Resolved] | Exception
+def _look_up(loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[Resolved]], host: str, port: int) -> None:
+    answer: Sequence[Resolved] | Exception
     try:
         answer = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
@@ -89,7 +83,7 @@ def _look_up(loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[_Re
         loop.call_soon_threadsafe(_tell, found, answer)
 
 
-def _tell(found: asyncio.Future[Sequence[_Resolved]], answer: Sequence[_Resolved] | Exception) -> None:
+def _tell(found: asyncio.Future[Sequence[Resolved]], answer: Sequence[Resolved] | Exception) -> None:
     if found.done():
         return  # nobody waits any more
     if isinstance(answer, Exception):
@@ -98,14 +92,7 @@ def _tell(found: asyncio.Future[Sequence[_Resolved]], answer: Sequence[_Resolved
         found.set_result(answer)
 
 
-def _by_turns(found: Sequence[_Resolved]) -> list[_Resolved]:
-    """The two families by turns, the preferred one first (RFC 8305 §4): one of them may lead nowhere as a whole."""
-    preferred = [each for each in found if each[0] == found[0][0]]
-    others = [each for each in found if each[0] != found[0][0]]
-    return [each for each in chain.from_iterable(zip_longest(preferred, others)) if each is not None]
-
-
-async def _connect(loop: asyncio.AbstractEventLoop, resolved: _Resolved) -> socket.socket:
+async def _connect(loop: asyncio.AbstractEventLoop, resolved: Resolved) -> socket.socket:
     family, kind, protocol, _, address = resolved
     found = socket.socket(family, kind, protocol)
     try:

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.endpoints import require_cluster
 from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.plain_client import PlainTransport
+from raftcache.client.blocking_transport import BlockingTransport
 from raftcache.client.failure import CallFailure
 from raftcache.client.ops import Method
 from raftcache.client.options import Options
@@ -61,7 +61,7 @@ class AdminClient:
         self._chosen_until_ns = 0
         """Until when the first of `_endpoints` counts as the one with the widest view."""
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
-        self._transport = PlainTransport(Options(endpoints=target.endpoints, tls=target.tls))
+        self._transport = BlockingTransport(Options(endpoints=target.endpoints, tls=target.tls))
 
     def __enter__(self) -> AdminClient:
         return self

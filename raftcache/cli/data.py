@@ -37,7 +37,6 @@ from raftcache.cli.ttl_options import ttl_options, ttl_value
 from raftcache.client.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
-    from raftcache.cli.plain_client import PlainClient
     from raftcache.client import CasResult, Client, Entry, PutResult
     from raftcache.client.expiry import Ttl
     from raftcache.client.options import Consistency
@@ -51,23 +50,23 @@ SHOWN_BYTES_MAX = 200
 """Of a value in a message."""
 
 
-kept_clients: "dict[tuple[Target, Consistency], PlainClient] | None" = None
+kept_clients: "dict[tuple[Target, Consistency], Client] | None" = None
 """Those that `raftcache shell` has for its next commands: a session, and the way to the cluster, are worth more than one write.
 None: every command has its own."""
 
 
-def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[PlainClient]":
+def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
     """A client of the target's cluster. Raises: `Failure` where none runs.
 
     It asks the endpoints that were named and no others: the nodes' own addresses may mean nothing from here, as in front of
     containers. One hop more is no matter for one command.
     """
     from raftcache.cli.endpoints import require_cluster
-    from raftcache.cli.plain_client import PlainClient
+    from raftcache.client.sync_client import Client
 
     require_cluster(target)
     kept = kept_clients.get((target, consistency)) if kept_clients is not None else None
-    client = kept or PlainClient(
+    client = kept or Client(
         target.endpoints,
         routing="gateway",
         timeout=target.timeout,

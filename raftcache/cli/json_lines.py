@@ -50,7 +50,7 @@ def export(prefix: bytes | None, target: Target) -> None:
     """
     clock, exported, leased = SystemClock(), 0, 0
     with reported(writes=False), open_client(target) as client:
-        for page in client.scan_pages(prefix):
+        for page in client._scan_pages(prefix):
             fetched_ms = clock.wall_ms()  # TTLs count from here, however long the output blocks.
             for entry in page:
                 if entry.lease:

@@ -22,10 +22,10 @@ from raftcache.cli.exits import Exit, Failure
 from raftcache.cli.failures import reported
 from raftcache.cli.options import Target
 from raftcache.cli.output import JSON, note, write_json
-from raftcache.cli.plain_client import PlainClient
 from raftcache.cli.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
 from raftcache.client.ops import Operation, put
 from raftcache.client.results import PutResult
+from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
 from raftcache.kv.lifetime import TTL_MS_MAX
@@ -124,7 +124,7 @@ def _conclude(counts: Counts, others: dict[int, int] | None, namespace: str, evi
 class _Copy:
     """One run."""
 
-    def __init__(self, source: RedisSource, client: PlainClient) -> None:
+    def __init__(self, source: RedisSource, client: Client) -> None:
         self.skipped_types = Counter[str]()
         """The keys that are no strings, by the name of their type."""
         self.cut_ttls = 0

@@ -9,12 +9,13 @@
                sync_driver | async_driver           a thread or a task that waits
                   │ calls
                   ▼
-               thread_transport | async_transport   bytes, on an event loop
+               blocking_transport | async_transport bytes, in the caller's thread | on its event loop
                   │
                   ▼
-               http2_channel | grpcio_transports    HTTP/2 of our own | gRPC's library, where it is asked for
+               blocking_pool | http2_channel        connections, which share `connection_state`, `stream_state` and `redial`
 
-Pipelines (`pipelines`, `pipeline_state`) have a stream of their own on the same channels.
+`grpcio_transports` takes the place of the last two rows where gRPC's library is asked for. Pipelines (`pipelines`, `pipeline_state`)
+and watches (`watch`, `watch_stream`) each have a stream on the same connections.
 
 Rules of this package:
 - it imports protobuf and googleapis-common-protos, grpcio where it is used, and nothing of the server;

@@ -6,13 +6,24 @@ One `AsyncDriver` belongs to one process and one loop.
 import asyncio
 import os
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from raftcache.client.async_transport import AsyncTransport
+from raftcache.client.errors import ClientClosed
+from raftcache.client.failure import overdue
 from raftcache.client.flows import close_sessions, run_operation
 from raftcache.client.ops import Operation
 from raftcache.client.options import Options
-from raftcache.client.steps import ClientCall, Flow, Pause, Together, WaitFor
+from raftcache.client.steps import (
+    RECHECK_AFTER_SECONDS,
+    RECHECK_EVERY_SECONDS,
+    ClientCall,
+    Flow,
+    Pause,
+    Together,
+    WaitFor,
+)
 from raftcache.client.sync_driver import new_core
 
 T = TypeVar("T")
@@ -34,7 +45,7 @@ class AsyncDriver:
         try:
             while True:
                 step = flow.send(answer)
-                answer = await (call(step) if type(step) is ClientCall else self._others(step))
+                answer = await (call(step) if type(step) is ClientCall and step.recheck is None else self._others(step))
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -57,10 +68,14 @@ class AsyncDriver:
 
     async def _others(self, step: ClientCall | Together | Pause | WaitFor) -> Any:
         match step:
-            case Together([call]):
-                return [await self.transport.call(call)]
-            case Together(calls):
+            case ClientCall():
+                return await self._call(step)
+            case Together(calls) if all(call.recheck is None for call in calls):
                 return await self.transport.together(calls)
+            case Together(calls):
+                async with asyncio.TaskGroup() as group:
+                    tasks = [group.create_task(self._call(call), name="raftcache-call") for call in calls]
+                return [task.result() for task in tasks]
             case Pause(seconds):
                 await asyncio.sleep(seconds)
             case WaitFor(waiter, seconds):
@@ -69,9 +84,35 @@ class AsyncDriver:
                         await cast(asyncio.Event, waiter).wait()
                 except TimeoutError:
                     pass
-            case ClientCall():
-                return await self.transport.call(step)
         return None
+
+    async def _call(self, call: ClientCall) -> Any:
+        """Makes a call, and runs its `recheck` beside it once it is slow."""
+        if call.recheck is None:
+            return await self.transport.call(call)
+        checkers: list[asyncio.Task[None]] = []
+        scope = asyncio.timeout(None)
+        timer = self.loop.call_later(RECHECK_AFTER_SECONDS, self._start_checker, call, scope, checkers)
+        try:
+            async with scope:
+                return await self.transport.call(call)
+        except TimeoutError:
+            return overdue(call.endpoint, sent=True)
+        finally:
+            timer.cancel()
+            for checker in checkers:
+                checker.cancel()
+
+    def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
+        async def check() -> None:
+            assert call.recheck is not None
+            with suppress(ClientClosed):
+                while await self.run(call.recheck(call)):  # noqa: ASYNC110 - only the node can tell
+                    await asyncio.sleep(RECHECK_EVERY_SECONDS)
+                scope.reschedule(0)
+
+        # A TaskGroup would slow down every write for the sake of the few slow ones. `_call` cancels this task.
+        checkers.append(self.loop.create_task(check(), name="raftcache-recheck"))
 
 
 def _transport_class(options: Options) -> type[AsyncTransport]:

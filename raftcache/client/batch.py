@@ -16,7 +16,7 @@ from raftcache.client.arguments import items
 from raftcache.client.course import Core, Course, Verdict, judge
 from raftcache.client.errors import ClientClosed
 from raftcache.client.failure import CallFailure, failure_of_detail
-from raftcache.client.flows import is_stale, refresh, stamp, take_ticket
+from raftcache.client.flows import attempt, is_stale, refresh, stamp, take_ticket
 from raftcache.client.ops import BATCH, Operation, fill_operation
 from raftcache.client.results import Outcome
 from raftcache.client.sessions import Ticket
@@ -137,15 +137,14 @@ class BatchRun:
 
     def _send(self, items: list[_Item]) -> Flow[CallFailure | None]:
         """One round. Returns a failure that calls for a pause, if there was one."""
-        course, routes, calls = self._course, self._core.routes, list[ClientCall]()
-        harmless = self._core.sessions is not None or not any(item.operation.kind.writes for item in items)
+        course, calls = self._course, list[ClientCall]()
         chunks = self._chunks(items)
         for endpoint, chunk in chunks:
             request = kv_pb2.BatchRequest(namespace=self._core.options.namespace)
             for item in chunk:
                 self._fill(request.operations.add(), item)
-            seconds = course.seconds_of_attempt(harmless=harmless)
-            calls.append(ClientCall(endpoint, BATCH, request, seconds, routes.cluster, routes.has_others))
+            written = {item.shard for item in chunk if item.operation.kind.writes}
+            calls.append(attempt(self._core, course, endpoint, BATCH, request, written))
         course.attempts += 1
         self._at_once = True
         answers = (yield Together(calls)) if len(calls) > 1 else [(yield calls[0])]
@@ -206,6 +205,7 @@ class BatchRun:
         writes = operation.kind.writes
         verdict = judge(failure, writes=writes, stamped=item.ticket is not None, unknown=item.unknown)
         if verdict is Verdict.AMBIGUOUS:
+            course.note(failure)  # The next call must not meet the same fate.
             self._settle(item, course.ambiguous(failure.error))
             return None
         if verdict is Verdict.REFUSED:

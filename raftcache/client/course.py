@@ -7,6 +7,8 @@ Rules of this file:
 - once an attempt of a write is lost (`unknown`), no refusal of a later attempt proves that the lost one had no effect:
   only a real answer settles it. The exception is what the state machine itself says of the operation (such as INVALID_REQUEST):
   a session keeps that reply, and it is the lost attempt's as well;
+- a write is not sent again merely because it is slow. Its attempt has all the time that is left, and ends early only if the
+  connection falls silent or the leader changes (`recheck`);
 - pauses grow from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The first retry
   that goes elsewhere (a hint, another node, a newer shard map) needs no pause.
 """
@@ -18,10 +20,12 @@ from raftcache.client.circuit_breaker import CircuitBreaker
 from raftcache.client.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.failure import CallFailure
 from raftcache.client.options import Options
+from raftcache.client.redial import CONNECT_SECONDS
 from raftcache.client.routes import ClientRoutes
 from raftcache.client.sessions import WriteSessions
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
+    DeadlineExpired,
     Fenced,
     IdentityMismatch,
     InvalidRequest,
@@ -39,10 +43,8 @@ PAUSE_SECONDS_MAX = 0.5
 PAUSE_DOUBLINGS_MAX = 6
 """10 ms doubled six times is past the maximum."""
 ATTEMPT_SECONDS_MAX = 2.0
-"""Timeout of one attempt that may be repeated: a node that hangs must not use up the whole call. Longer than an election, which nodes
-wait out by themselves."""
-SILENT_SECONDS = 1.0
-"""A node that is silent for this long counts as unreachable. An attempt with a shorter timeout says nothing about the node."""
+"""Timeout of one attempt of a read: a node that is cut off must not use up the whole call. Longer than an election, which nodes wait
+out by themselves."""
 ADVICE_SECONDS_MAX = 1.0
 """If a node advises a longer pause than this, and the call has no time for it, the caller gets the node's refusal."""
 
@@ -107,6 +109,7 @@ class Course:
     """The state of one call."""
 
     __slots__ = (
+        "_attempt_ns",
         "_causes",
         "_core",
         "_deadline_ns",
@@ -124,7 +127,7 @@ class Course:
             raise ClientClosed("the client is closed")
         self._core = core
         self.timeout = core.options.timeout_of(timeout)
-        self._start_ns = core.clock.monotonic_ns()
+        self._start_ns = self._attempt_ns = core.clock.monotonic_ns()
         self._deadline_ns = self._start_ns + int(self.timeout * NS_PER_SECOND)
         self._pauses = 0
         self._causes: dict[str, RaftCacheError] = {}
@@ -144,10 +147,11 @@ class Course:
         """Seconds left; 0 or less: none."""
         return (self._deadline_ns - self._core.clock.monotonic_ns()) / NS_PER_SECOND
 
-    def seconds_of_attempt(self, *, harmless: bool) -> float:
-        """The timeout of the next attempt. `harmless`: it may be repeated, and so does not get all the time that is left."""
-        seconds = self.remaining()
-        if harmless and seconds > ATTEMPT_SECONDS_MAX:
+    def seconds_of_attempt(self, *, writes: bool) -> float:
+        """Begins an attempt, and returns its timeout. A write gets all the time that is left, a read only a part of it."""
+        self._attempt_ns = now_ns = self._core.clock.monotonic_ns()
+        seconds = (self._deadline_ns - now_ns) / NS_PER_SECOND
+        if not writes and seconds > ATTEMPT_SECONDS_MAX:
             seconds = ATTEMPT_SECONDS_MAX
         self.seconds = seconds = max(seconds, 0.0)
         return seconds
@@ -156,8 +160,12 @@ class Course:
         """Remembers where not to go. Returns whether another node can be asked at once."""
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
         self._causes[endpoint] = self._cause_of(failure)
-        if failure.unreachable or (failure.timed_out and self.seconds >= SILENT_SECONDS):
-            return routes.on_unreachable(endpoint, self._core.clock.monotonic_ns())
+        now_ns = self._core.clock.monotonic_ns()
+        if failure.unreachable:
+            return routes.on_unreachable(endpoint, now_ns)
+        # The node has the same deadline, and may notice it first.
+        if failure.timed_out or reason == DeadlineExpired.reason:
+            return routes.on_timeout(endpoint, began_ns=self._attempt_ns, now_ns=now_ns)
         if reason == NotLeader.reason or reason == Unavailable.reason:
             shard = failure.error.shard if failure.error.shard is not None else self.shard
             return routes.on_not_leader(shard, endpoint, failure.error.metadata.get("leader_address", ""))
@@ -223,7 +231,7 @@ class Course:
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
         """An attempt that had too little time to connect says less than the one before it."""
-        if failure.timed_out and failure.definite and self.seconds < SILENT_SECONDS:
+        if failure.timed_out and failure.definite and self.seconds < CONNECT_SECONDS / 2:
             return self._causes.get(self.endpoint, failure.error)
         return failure.error
 

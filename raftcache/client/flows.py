@@ -7,7 +7,8 @@
 Both clients run these same flows; nothing here knows which. `calls` and `batch` have the flows of many requests.
 """
 
-from collections.abc import Generator
+from collections.abc import Collection, Generator
+from functools import partial
 from typing import Any, TypeVar
 
 from raftcache.client.course import Core, Course, Verdict, judge
@@ -15,6 +16,7 @@ from raftcache.client.errors import ClientClosed, ConditionFailed
 from raftcache.client.failure import CallFailure
 from raftcache.client.ops import CLOSE_SESSION, GET, OPEN_SESSION, SHARD_MAP, Method, Operation
 from raftcache.client.options import check_consistency
+from raftcache.client.recheck import has_same_leaders
 from raftcache.client.routes import NO_SHARD
 from raftcache.client.sessions import Ticket, WriteSession, WriteSessions
 from raftcache.client.steps import ClientCall, Flow, Pause, Step, Together, WaitFor
@@ -71,7 +73,6 @@ def perform(
         message.namespace = core.options.namespace
     sessions = core.sessions if writes else None
     by_slot = slot != NO_SLOT and (sessions is not None or core.options.routing == "direct")
-    harmless = sessions is not None or not writes
     unknown = False
     ticket: Ticket | None = None
     try:
@@ -92,15 +93,18 @@ def perform(
                 if ticket is not None:
                     stamp(message, ticket)
                 course.attempts += 1
-                answer = yield next_call(core, course, method, message, shard, harmless=harmless, stale=stale)
+                answer = yield next_call(core, course, method, message, shard, writes=writes, stale=stale)
                 if type(answer) is not CallFailure:
                     if slot != NO_SLOT:
                         routes.learn(answer.header, course.endpoint, stale=stale)
+                    elif method is not SHARD_MAP:
+                        routes.on_answer(course.endpoint)
                     return answer
                 failure = answer
                 _raise_if_closed(core, course, failure, writes=writes, unknown=unknown)
                 verdict = judge(failure, writes=writes, stamped=ticket is not None, unknown=unknown)
                 if verdict is Verdict.AMBIGUOUS:
+                    course.note(failure)  # The next call must not meet the same fate.
                     raise course.ambiguous(failure.error)
                 if verdict is Verdict.REFUSED:
                     raise course.marked(failure.error)
@@ -124,13 +128,24 @@ def perform(
 
 
 def next_call(
-    core: Core, course: Course, method: Method, message: Any, shard: int, *, harmless: bool, stale: bool = False
+    core: Core, course: Course, method: Method, message: Any, shard: int, *, writes: bool, stale: bool = False
 ) -> ClientCall:
-    """The next request. `harmless`: see `Course.seconds_of_attempt`."""
+    """The next request, for the endpoint that should serve `shard`."""
+    course.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
+    return attempt(core, course, course.endpoint, method, message, (shard,) if writes else ())
+
+
+def attempt(
+    core: Core, course: Course, endpoint: str, method: Method, message: Any, written: Collection[int]
+) -> ClientCall:
+    """One attempt on `endpoint`. `written` has the shards to which it writes, and is empty for a read."""
     routes = core.routes
-    course.endpoint = routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
-    seconds = course.seconds_of_attempt(harmless=harmless)
-    return ClientCall(course.endpoint, method, message, seconds, routes.cluster, routes.has_others)
+    seconds = course.seconds_of_attempt(writes=bool(written))
+    call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_others)
+    call.repeatable = not written or core.sessions is not None
+    if written and call.repeatable:
+        call.recheck = partial(has_same_leaders, core, {shard: routes.leaders.get(shard) for shard in written})
+    return call
 
 
 def stamp(message: Any, ticket: Ticket) -> None:
@@ -156,7 +171,7 @@ def refresh(core: Core, course: Course) -> Flow[CallFailure | None]:
     routes = core.routes
     # Other calls go by the old map meanwhile, if there is one.
     routes.table_due = routes.table is None
-    answer = yield next_call(core, course, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, harmless=True)
+    answer = yield next_call(core, course, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, writes=False)
     if core.closed:
         raise course.marked(ClientClosed("the client was closed meanwhile"))
     if type(answer) is not CallFailure:
@@ -243,7 +258,7 @@ def _open_session(core: Core, course: Course, sessions: WriteSessions, shard: in
     session_id = 0
     try:
         request = kv_pb2.OpenSessionRequest(shard=shard)
-        answer = yield next_call(core, course, OPEN_SESSION, request, shard, harmless=True)
+        answer = yield next_call(core, course, OPEN_SESSION, request, shard, writes=False)
         if type(answer) is CallFailure:
             # It may have been opened; nobody will use it.
             answer.definite = True
@@ -266,6 +281,6 @@ def close_sessions(core: Core, idle: list[WriteSession]) -> Flow[None]:
     course = Course(core, CLOSE_SECONDS)
     for session in idle:
         request = kv_pb2.CloseSessionRequest(shard=session.shard, session=session.id)
-        answer = yield next_call(core, course, CLOSE_SESSION, request, session.shard, harmless=True)
+        answer = yield next_call(core, course, CLOSE_SESSION, request, session.shard, writes=False)
         if type(answer) is CallFailure or course.remaining() <= 0:
             return

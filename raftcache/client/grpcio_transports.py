@@ -1,21 +1,17 @@
 """Calls and streams by gRPC's own library: `transport="grpcio"`.
 
-`GrpcioChannels` does all that either client needs, on grpcio's API for threads. A single call is made in the way that fits its caller,
-which takes half the CPU time: `GrpcioTransport` blocks, `GrpcioAsyncTransport` uses grpc.aio.
-
-grpcio does not say whether a call was sent. The one exception is a connection that could not be made, which it says in words; if
-they change, the outcome counts as unknown, which is the safe side (a test compares them with the installed library).
-
-Caveat: it says UNKNOWN, INTERNAL or CANCELLED as well when a connection breaks in the middle of a call.
+`GrpcioTransport` blocks in grpcio's API for threads. `GrpcioAsyncTransport` makes single calls with grpc.aio, which takes half the CPU
+time, and everything else through `GrpcioChannels`. `grpcio_pool` has the channels of both.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
-from queue import SimpleQueue
+from contextlib import ExitStack, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
 from threading import Semaphore, Thread
 from typing import Any, Final
 
@@ -23,129 +19,137 @@ import grpc
 import grpc.aio
 
 from raftcache.client.async_transport import AsyncTransport
-from raftcache.client.failure import CallFailure, closed, failure_of_status, never_sent
-from raftcache.client.http2_calls import PendingCall, answer_of
-from raftcache.client.options import Tls, metadata_of
-from raftcache.client.steps import ClientCall
-from raftcache.client.thread_transport import ThreadTransport
-from raftcache.client.tls import OfFiles, client_context
-from raftcache.wire import grpc_wire
+from raftcache.client.errors import ClientClosed
+from raftcache.client.failure import CallFailure, closed, overdue
+from raftcache.client.grpcio_pool import ChannelPool, ChannelUse
+from raftcache.client.http2_calls import Outcome, PendingCall, answer_of
+from raftcache.client.options import Options, Tls, metadata_of
+from raftcache.client.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
+from raftcache.client.sync_driver import RunFlow
 
-DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
-NEVER_CONNECTED: Final = "failed to connect to all addresses"
-"""How gRPC's core begins the details of a call that found no connection, and so was never sent."""
 UNREAD_MESSAGES_MAX: Final = 64
 """Of one stream; then the node has to wait. As many as a pipeline may have unanswered."""
 
-OPTIONS: Final = (
-    # The other transport behaves alike: see `http2_connection` and `http2_channel`.
-    ("grpc.keepalive_time_ms", 20_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
-    ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Retries are ours: gRPC's own knows nothing of definite and indefinite.
-    ("grpc.enable_retries", 0),
-    # Answers are bounded by the limits of what was asked. A bound here could only turn an applied write into an error.
-    ("grpc.max_receive_message_length", -1),
-    ("grpc.max_send_message_length", -1),
-    # Connections of this process and client alone: the global pool would hand a forked child its parent's.
-    ("grpc.use_local_subchannel_pool", 1),
-    # `http_proxy` is meant for the web. Nodes are asked directly.
-    ("grpc.enable_http_proxy", 0),
-)
+
+class GrpcioTransport:
+    """The channels of one `Client`. Is a `SyncTransport`, safe with threads."""
+
+    def __init__(self, options: Options) -> None:
+        self._pool = ChannelPool(options.tls)
+
+    def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
+        if call.recheck is not None:
+            return self.together([call], run)[0]
+        self._close_retired()
+        try:
+            with self._pool.use(call.endpoint) as use:
+                method = use.channel.unary_unary(call.method.path)
+                request, metadata = call.message.SerializeToString(), metadata_of(call.cluster)
+                try:
+                    return answer_of(call, method(request, timeout=call.seconds, metadata=metadata))
+                except grpc.RpcError as error:
+                    return use.failed(error)
+        except (ClientClosed, ValueError):  # The latter: the channel was closed meanwhile.
+            return closed(sent=False)
+
+    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+        self._close_retired()
+        with ExitStack() as stack:
+            started = [self._start(call, stack) for call in calls]
+            return [
+                closed(sent=False) if one is None else answer_of(call, _outcome_of(call, *one, run))
+                for call, one in zip(calls, started, strict=True)
+            ]
+
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> _SyncStream:
+        return _SyncStream(self._pool.use(endpoint), path, cluster)
+
+    def close(self) -> None:
+        for channel in self._pool.close():
+            channel.close()
+
+    def _start(self, call: ClientCall, stack: ExitStack) -> tuple[ChannelUse, Any] | None:
+        """The call's channel and future, which end with `stack`; None if the client is closed."""
+        try:
+            use = stack.enter_context(self._pool.use(call.endpoint))
+            method = use.channel.unary_unary(call.method.path)
+            future = method.future(
+                call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster)
+            )
+        except (ClientClosed, ValueError):
+            return None
+        stack.callback(future.cancel)
+        return use, future
+
+    def _close_retired(self) -> None:
+        for channel in self._pool.take_retired():
+            channel.close()
+
+
+def _outcome_of(call: ClientCall, use: ChannelUse, future: Any, run: RunFlow | None) -> Outcome:
+    """Waits for a call's future, and runs its `recheck` while it is slow."""
+    seconds = RECHECK_AFTER_SECONDS
+    while True:
+        try:
+            answer: bytes = future.result(seconds)
+        except grpc.RpcError as error:
+            return use.failed(error)
+        except grpc.FutureTimeoutError:
+            if call.recheck is not None and run is not None and not run(call.recheck(call)) and future.cancel():
+                return overdue(call.endpoint, sent=True)
+            seconds = RECHECK_EVERY_SECONDS
+        else:
+            return answer
 
 
 class GrpcioChannels:
-    """One channel to each endpoint. Is a `Channels`."""
+    """The channels of one `AsyncClient`. Is a `Channels`."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._files = None if tls is None else OfFiles(tls, credentials_of)
-        self._channels: dict[tuple[str, Any], Any] = {}
-        """By endpoint and library: `grpc` or `grpc.aio`."""
-        self._retired: list[Any] = []
-        """Replaced ones. Calls may be under way on them."""
-        self._under_way: dict[PendingCall, Any] = {}
-        self.closed = False
+        self.pool = ChannelPool(tls)
+        self._under_way: dict[PendingCall, tuple[ChannelUse, Any]] = {}
 
     def start(self, call: PendingCall) -> None:
-        if self.closed:
+        if self.pool.closed:
             call.fail(closed(sent=False))
             return
-        method = self.channel(call.endpoint).unary_unary(call.path)
+        use = self.pool.use(call.endpoint)
+        method = use.channel.unary_unary(call.path)
         call.connection = self  # type: ignore[assignment] # to be abandoned is all that a call needs here
-        under_way = method.future(call.request, timeout=call.seconds, metadata=metadata_of(call.cluster))
-        self._under_way[call] = under_way
-        under_way.add_done_callback(lambda _: _tell(self._loop, self._on_done, call))
+        future = method.future(call.request, timeout=call.seconds, metadata=metadata_of(call.cluster))
+        self._under_way[call] = use, future
+        future.add_done_callback(lambda _: _tell(self._loop, self._on_done, call))
 
     def abandon(self, call: PendingCall) -> None:
         """Nobody waits for the call any more."""
-        self._under_way.pop(call).cancel()
+        use, future = self._under_way.pop(call)
+        with use:
+            future.cancel()
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> _GrpcioByteStream:
-        return _GrpcioByteStream(endpoint, self.channel(endpoint).stream_stream(path), cluster)
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> _AsyncStream:
+        return _AsyncStream(self.pool.use(endpoint), path, cluster)
 
     async def close(self) -> None:
-        self.closed = True
-        channels = [*self._retired, *self._channels.values()]
-        self._retired.clear()
-        self._channels.clear()
-        for channel in channels:
-            closing = channel.close()
-            if closing is not None:  # grpc.aio's
-                await closing
+        await _close_all(self.pool.close())
         # gRPC's threads would tell of these calls, perhaps after the loop has ended.
         for call in list(self._under_way):
             self._under_way.pop(call)
             call.fail(closed(sent=True))
 
-    def channel(self, endpoint: str, library: Any = grpc) -> Any:
-        """The channel to an endpoint. Safe with threads."""
-        channel = self._channels.get((endpoint, library))
-        if channel is None:
-            if self._files is None:
-                channel = library.insecure_channel(endpoint, OPTIONS)
-            else:
-                channel = library.secure_channel(endpoint, self._files.made, OPTIONS)
-            channel = self._channels.setdefault((endpoint, library), channel)
-        return channel
-
-    def failure_of(self, endpoint: str, call: Any) -> CallFailure:
-        """As the function of that name. Channels keep their credentials for life: if the files were renewed, there will be new ones."""
-        failure = failure_of(endpoint, call)
-        if failure.unreachable and self._files is not None and self._files.renew():
-            self._retired += self._channels.values()
-            self._channels.clear()
-        return failure
-
     def _on_done(self, call: PendingCall) -> None:
-        done = self._under_way.pop(call, None)
-        if done is None:
-            return
-        call.over = True
-        call.settle(done.result() if done.code() is grpc.StatusCode.OK else self.failure_of(call.endpoint, done))
+        if call in self._under_way:
+            use, done = self._under_way.pop(call)
+            call.over = True
+            with use:
+                call.settle(done.result() if done.code() is grpc.StatusCode.OK else use.failed(done))
 
 
-class GrpcioTransport(ThreadTransport):
-    """For threads."""
-
-    channels_class = GrpcioChannels
-
-    def call(self, call: ClientCall) -> Any:
-        channels = self.channels()
-        if channels.closed:
-            return closed(sent=False)
-        method = channels.channel(call.endpoint).unary_unary(call.method.path)
-        try:
-            data = method(call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster))
-        except grpc.RpcError as error:
-            return channels.failure_of(call.endpoint, error)
-        except ValueError:  # the channel was closed meanwhile
-            return closed(sent=False)
-        return answer_of(call, data)
+async def _close_all(channels: list[Any]) -> None:
+    for channel in channels:
+        closing = channel.close()
+        if closing is not None:  # grpc.aio's
+            await closing
 
 
 class GrpcioAsyncTransport(AsyncTransport):
@@ -155,91 +159,112 @@ class GrpcioAsyncTransport(AsyncTransport):
 
     async def call(self, call: ClientCall) -> Any:
         channels: Any = self._channels or await self.opened()
-        if channels.closed:
+        pool: ChannelPool = channels.pool
+        await _close_all(pool.take_retired())
+        if pool.closed:
             return closed(sent=False)
-        method = channels.channel(call.endpoint, grpc.aio).unary_unary(call.method.path)
-        try:
-            data = await method(
-                call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster)
-            )
-        except grpc.aio.AioRpcError as error:
-            return channels.failure_of(call.endpoint, error)
-        except asyncio.CancelledError:
-            # A closed channel cancels its calls, and grpc.aio then cancels the task that waits, which nobody asked to stop.
-            task = asyncio.current_task()
-            if not channels.closed or (task is not None and task.cancelling()):
-                raise
-            return closed(sent=True)
+        with pool.use(call.endpoint, grpc.aio) as use:
+            method = use.channel.unary_unary(call.method.path)
+            try:
+                data = await method(
+                    call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster)
+                )
+            except grpc.aio.AioRpcError as error:
+                return use.failed(error)
+            except asyncio.CancelledError:
+                # A closed channel cancels its calls, and grpc.aio then cancels the task that waits, which nobody asked to stop.
+                task = asyncio.current_task()
+                if not pool.closed or (task is not None and task.cancelling()):
+                    raise
+                return closed(sent=True)
         return answer_of(call, data)
 
 
-class _GrpcioByteStream:
-    """One stream. Is a `ByteStream`. A thread of gRPC's sends what is queued; one of ours reads, because grpcio blocks there.
+class _Stream:
+    """One stream. A thread of gRPC's sends what is queued; one of ours reads, because grpcio blocks there.
 
-    Caveat: `write` does not wait for the node. What may be queued is for the user to bound, as a pipeline's window does.
+    Caveat: a writer never waits for the node. What may be queued is for the user to bound, as a pipeline's window does.
     """
 
-    def __init__(self, endpoint: str, method: Any, cluster: str) -> None:
+    def __init__(self, use: ChannelUse, path: str, cluster: str, deliver: Callable[[bytes | None], None]) -> None:
+        """`deliver` is called in the reading thread with each message, and with None at the end."""
         self.failure: CallFailure | None = None
-        self._endpoint = endpoint
-        self._loop = asyncio.get_running_loop()
+        self._process_id = os.getpid()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
-        self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._room = Semaphore(UNREAD_MESSAGES_MAX)
         self._over = False
-        self._call = method(iter(self._requests.get, None), metadata=metadata_of(cluster))
+        try:
+            method = use.channel.stream_stream(path)
+            self._call = method(iter(self._requests.get, None), metadata=metadata_of(cluster))
+        except ValueError:
+            raise ClientClosed("the client is closed") from None
         self._call.add_done_callback(lambda _: self._room.release(UNREAD_MESSAGES_MAX))
-        Thread(target=self._read_all, name="raftcache-grpcio-reader", daemon=True).start()
+        Thread(target=self._read_all, args=(use, deliver), name="raftcache-grpcio-reader", daemon=True).start()
+
+    def end(self) -> None:
+        self._requests.put(None)
+
+    def cancel(self, why: str) -> None:
+        if not self._over and self._process_id == os.getpid():
+            self._call.cancel()
+
+    def _read_all(self, use: ChannelUse, deliver: Callable[[bytes | None], None]) -> None:
+        with use:
+            try:
+                for message in self._call:
+                    deliver(message)
+                    self._room.acquire()
+            except grpc.RpcError as error:
+                self.failure = use.failed(error)
+        self.end()  # gRPC's thread waits for more
+        self._over = True
+        deliver(None)
+
+
+class _SyncStream(_Stream):
+    """Is a `SyncByteStream`."""
+
+    def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
+        self._responses: SimpleQueue[bytes | None] = SimpleQueue()
+        super().__init__(use, path, cluster, self._responses.put)
+
+    def write(self, message: bytes) -> None:
+        self._requests.put(message)
+
+    def drain(self) -> bool:
+        return not self._over
+
+    def read(self, seconds: float) -> bytes | None:
+        try:
+            message = self._responses.get(timeout=seconds)
+        except Empty:
+            raise TimeoutError from None
+        if message is None:
+            self._responses.put(None)  # for the next read
+        self._room.release()
+        return message
+
+
+class _AsyncStream(_Stream):
+    """Is a `ByteStream`."""
+
+    def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
+        self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
+        super().__init__(use, path, cluster, partial(_tell, asyncio.get_running_loop(), self._responses.put_nowait))
 
     async def write(self, message: bytes) -> bool:
         self._requests.put(message)
         return not self._over
 
-    def end(self) -> None:
-        self._requests.put(None)
-
     async def read(self) -> bytes | None:
-        message = None if self._over and self._responses.empty() else await self._responses.get()
+        message = await self._responses.get()
+        if message is None:
+            self._responses.put_nowait(None)  # for the next read
         self._room.release()
         return message
-
-    def cancel(self, why: str) -> None:
-        if not self._over:
-            self._call.cancel()
-
-    def _read_all(self) -> None:
-        failure = None
-        try:
-            for message in self._call:
-                _tell(self._loop, self._responses.put_nowait, message)
-                self._room.acquire()
-        except grpc.RpcError as error:
-            failure = failure_of(self._endpoint, error)
-        self.end()  # gRPC's thread waits for more
-        _tell(self._loop, self._on_end, failure)
-
-    def _on_end(self, failure: CallFailure | None) -> None:
-        self.failure, self._over = failure, True
-        self._responses.put_nowait(None)
 
 
 def _tell(loop: asyncio.AbstractEventLoop, what: Callable[..., object], about: object) -> None:
     """Calls `what` on the loop, from a thread of gRPC's; not at all if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(what, about)
-
-
-def credentials_of(tls: Tls) -> grpc.ChannelCredentials:
-    """gRPC's credentials from the files. Raises: `ConfigError`."""
-    client_context(tls)  # gRPC would go on with files that it cannot use, and fail at every connection
-    ca, cert, key = (Path(path).expanduser().read_bytes() if path else None for path in (tls.ca, tls.cert, tls.key))
-    return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
-
-
-def failure_of(endpoint: str, call: Any) -> CallFailure:
-    """What the status of a call means, which is also what it raises."""
-    code, message, trailers = call.code(), call.details() or "", call.trailing_metadata()
-    if code is grpc.StatusCode.UNAVAILABLE and message.startswith(NEVER_CONNECTED):
-        return never_sent(endpoint, message)
-    details = next((value for key, value in trailers or () if key == DETAILS_TRAILER), b"")
-    return failure_of_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")

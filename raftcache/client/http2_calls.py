@@ -1,6 +1,6 @@
 """gRPC calls over HTTP/2, each between the caller that waits for it and the HTTP/2 stream that carries it.
 
-    start ─► NodeConnection.begin ─► stream ... on_head, on_data, on_trailers ─► settle(bytes | CallFailure)
+    start ─► ConnectionState.open ─► stream ... on_head, on_data, on_trailers ─► settle(bytes | CallFailure)
 
 Rules of this file:
 - a call is *over* once it is settled or abandoned; from then on it does nothing;
@@ -24,13 +24,15 @@ from raftcache.wire.http2_sending import RequestShape
 from raftcache.wire.http2_stream import HeadersReceived
 
 if TYPE_CHECKING:
-    from raftcache.client.http2_connection import NodeConnection
+    from raftcache.client.connection_state import ConnectionState
     from raftcache.client.steps import ClientCall
     from raftcache.wire.hpack import HeaderList
     from raftcache.wire.http2_stream import Stream
 
 STREAM_WINDOW: Final = 1 << 20
 """Bytes of an answer that the node may send before we have read any. It grows for a message that is known to be larger."""
+UNREPEATABLE_GRACE_SECONDS: Final = 20.0
+"""How long a call that must not be sent twice waits on a silent connection. Only its answer can tell its outcome."""
 
 _AGENT: Final = f"raftcache-python/{VERSION}"
 _OK: Final = object()
@@ -46,6 +48,7 @@ class Exchange:
         "cluster",
         "connection",
         "endpoint",
+        "grace_seconds",
         "head",
         "hurried",
         "over",
@@ -64,16 +67,18 @@ class Exchange:
         """How long it may take; None: without limit."""
         self.hurried = False
         """It fails if there is no connection soon: another endpoint can be asked."""
+        self.grace_seconds = 0.0
+        """How long it goes on waiting after its connection has turned out to be silent."""
         self.over = False
         self.tick = 0
         """When it is overdue; see `Deadlines`."""
-        self.connection: NodeConnection | None = None
+        self.connection: ConnectionState | None = None
         self.stream: Stream | None = None
         """None: not a byte of it was written."""
         self.head: ReplyHead | None = None
         self.reader: MessageReader | None = None
 
-    def send(self, connection: NodeConnection, stream: Stream) -> None:
+    def send(self, connection: ConnectionState, stream: Stream) -> None:
         """Writes the request to a stream that was opened for it."""
         raise NotImplementedError
 
@@ -157,9 +162,11 @@ class PendingCall(Exchange):
     def __init__(self, call: ClientCall) -> None:
         super().__init__(call.endpoint, call.method.path, call.seconds, call.cluster)
         self.hurried = call.hurried
+        if not call.repeatable:
+            self.grace_seconds = UNREPEATABLE_GRACE_SECONDS
         self.request: bytes = call.message.SerializeToString()
 
-    def send(self, connection: NodeConnection, stream: Stream) -> None:
+    def send(self, connection: ConnectionState, stream: Stream) -> None:
         shape = connection.shape(self.path, self.seconds, self.cluster)
         connection.http2.sender.request(stream, shape, framed(self.request))
         self.request = b""

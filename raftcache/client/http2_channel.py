@@ -4,9 +4,8 @@
        └── none: waiting ─► dial ─► begin, or `never_sent`
 
 Rules of this file:
-- an endpoint is dialled when a call needs it. After a failure calls fail at once for `REDIAL_SECONDS_MIN` or longer;
-- a call that can go to another endpoint waits `HEAD_START_SECONDS` for a connection, and not at all if the last one took longer. The
-  dial goes on without it: so endpoints are tried side by side, each a little later than the one before, as in RFC 8305;
+- an endpoint is dialled when a call needs it, under the rules of `redial`;
+- a connection that falls silent closes the idle ones to all endpoints: a firewall that dropped one has dropped them all;
 - one connection carries as many calls as the node allows (1,000); more calls open more connections, up to `CONNECTIONS_MAX`, and then
   wait;
 - one timer serves all deadlines: calls stand in buckets of a few milliseconds, and leave them when they are answered.
@@ -17,30 +16,23 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
+from raftcache.client import redial
 from raftcache.client.channels import FAREWELL_SECONDS
 from raftcache.client.failure import closed, never_sent, overdue
 from raftcache.client.http2_calls import Exchange
 from raftcache.client.http2_connection import NodeConnection
 from raftcache.client.http2_streams import Http2ByteStream
 from raftcache.client.options import Tls
-from raftcache.client.tls import OfFiles, client_context, reason_of
+from raftcache.client.tls import OfFiles, client_context
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock, SystemClock
 from raftcache.dialing import connected_socket
 from raftcache.handshakes import telling_why
 
 CONNECTIONS_MAX: Final = 4
 """To one endpoint. The node takes 20,000 calls at a time by default, of all clients."""
-CONNECT_SECONDS: Final = 2.0
-"""For connection, TLS and the first SETTINGS; one lost packet of TCP costs a second."""
-HEAD_START_SECONDS: Final = 0.5
-"""How long a call waits for a connection before it goes to another endpoint. RFC 8305 §8 gives TCP 250 ms; this includes TLS and the
-first SETTINGS."""
-REDIAL_SECONDS_MIN: Final = 0.1
-REDIAL_SECONDS_MAX: Final = 1.0
-"""A node that restarts is back in a second or two."""
-_SILENT: Final = f"no connection within {HEAD_START_SECONDS:g} s"
 TURNS_TO_ABORT: Final = 3
 TICK_NS: Final = 8 * NS_PER_MS
 """Resolution of deadlines: a call may end this much late."""
@@ -117,7 +109,10 @@ class Channel:
         clock: Clock,
         deadlines: Deadlines,
         tls: OfFiles[ssl.SSLContext] | None,
+        on_silent: Callable[[], None],
     ) -> None:
+        """`on_silent` is called when one of its connections has fallen silent."""
+        self._report_silence = on_silent
         self.authority = endpoint
         self.scheme = "http" if tls is None else "https"
         self.loop = loop
@@ -134,15 +129,9 @@ class Channel:
         self._waiting: deque[Exchange] = deque()
         """Calls for which no connection has room; some may be over."""
         self._dialling: asyncio.Task[None] | None = None
-        self._failures = 0
-        """In a row."""
-        self._failed = ""
-        """Why the last one was."""
-        self._left_alone_until_ns = 0
+        self._history = redial.DialHistory()
         self._head_start: asyncio.TimerHandle | None = None
         """Runs while the first connection is being made."""
-        self._silent = False
-        """The last attempt to connect took, or takes, longer than `HEAD_START_SECONDS`."""
 
     def start(self, call: Exchange) -> None:
         """Sends a call, now or when there is a connection for it."""
@@ -157,17 +146,21 @@ class Channel:
                     self.deadlines.add(call)
                     connection.begin(call)
                     return
-        if not self._connections and self._dialling is None:
-            if self._failures and self.clock.monotonic_ns() < self._left_alone_until_ns:
-                call.fail(never_sent(call.endpoint, self._failed))
-                return
-        if self._silent and call.hurried and not self._connections:
-            call.fail(never_sent(call.endpoint, _SILENT))
+        if not self._connections and self._dialling is None and not self._history.may_dial(self.clock.monotonic_ns()):
+            call.fail(never_sent(call.endpoint, self._history.why))
+            return
+        if self._history.unresponsive and call.hurried and not self._connections:
+            call.fail(never_sent(call.endpoint, redial.UNRESPONSIVE))
             self._dial()
             return
         self.deadlines.add(call)
         self._waiting.append(call)
         self._dial()
+
+    def close_idle(self) -> None:
+        """Closes the connections that have no calls on them."""
+        for connection in [each for each in self._connections if not each.http2.streams]:
+            connection.leave()
 
     async def close(self) -> None:
         """Ends everything."""
@@ -208,6 +201,12 @@ class Channel:
             if self._waiting:
                 self._dial()
 
+    def on_silent(self, connection: NodeConnection) -> None:
+        """A connection has not answered a PING, and takes no more calls."""
+        self._history.unresponsive = True
+        self.on_leaving(connection)
+        self._report_silence()
+
     def on_gone(self, connection: NodeConnection) -> None:
         """A connection is closed."""
         self.on_leaving(connection)
@@ -220,18 +219,20 @@ class Channel:
             # Not in a TaskGroup: no coroutine lives as long as the channel does. It is named, held here, and ends in time.
             self._dialling = self.loop.create_task(self._connect(), name=f"raftcache-dial {self.authority}")
             if not self._connections:
-                self._head_start = self.loop.call_later(HEAD_START_SECONDS, self._on_silent)
+                self._head_start = self.loop.call_later(redial.HEAD_START_SECONDS, self._on_head_start_over)
 
-    def _on_silent(self) -> None:
+    def _on_head_start_over(self) -> None:
         if not self._connections:
-            self._silent = True
-            self._fail_waiting(_SILENT, hurried_only=True)
+            self._history.unresponsive = True
+            self._fail_waiting(redial.UNRESPONSIVE, hurried_only=True)
 
     async def _connect(self) -> None:
         connection: NodeConnection | None = None
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
-                connected = await connected_socket(self.loop, self._host, int(self._port), failed_before=self._failures)
+            async with asyncio.timeout(redial.CONNECT_SECONDS):
+                connected = await connected_socket(
+                    self.loop, self._host, int(self._port), failed_before=self._history.failures
+                )
                 if self._tls is not None:
                     self._tls.renew()
                 with telling_why(connected):
@@ -245,11 +246,8 @@ class Channel:
         except (OSError, ValueError, OverflowError) as error:
             # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s; the others are about addresses that
             # are none.
-            self._silent = self._silent and isinstance(error, TimeoutError)
-            why = reason_of(error) or "it does not answer"
-            if "certificate" not in why and (connection is not None or isinstance(error, ssl.SSLError)):
-                why += " (is that the address for clients, and is TLS as it should be?)"
-            self._on_failed(why)
+            why = redial.why_not_dialled(error, connected=connection is not None)
+            self._on_failed(why, timed_out=isinstance(error, TimeoutError))
             return
         finally:
             self._dialling = None
@@ -260,17 +258,14 @@ class Channel:
         if connection.gone.done() or connection.http2.leaving:
             self._on_failed("it said goodbye at once")
             return
-        self._failures, self._silent = 0, False
+        self._history.on_connected()
         self._connections.append(connection)
         self.on_room(connection)
         if self._waiting:
             self._dial()
 
-    def _on_failed(self, why: str) -> None:
-        self._failures += 1
-        self._failed = why
-        seconds = min(REDIAL_SECONDS_MIN * 2 ** min(self._failures - 1, 8), REDIAL_SECONDS_MAX)
-        self._left_alone_until_ns = self.clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
+    def _on_failed(self, why: str, *, timed_out: bool = False) -> None:
+        self._history.on_failed(why, self.clock.monotonic_ns(), timed_out=timed_out)
         # Where there are connections, they will have room.
         if not self._connections:
             self._fail_waiting(why)
@@ -302,7 +297,7 @@ class Http2Channels:
                 call.fail(closed(sent=False))
                 return
             channel = self._channels[call.endpoint] = Channel(
-                call.endpoint, self._loop, self._clock, self._deadlines, self._tls
+                call.endpoint, self._loop, self._clock, self._deadlines, self._tls, self._close_idle
             )
         channel.start(call)
 
@@ -319,3 +314,7 @@ class Http2Channels:
             for channel in channels:
                 group.create_task(channel.close(), name=f"raftcache-close {channel.authority}")
         self._deadlines.stop()
+
+    def _close_idle(self) -> None:
+        for channel in self._channels.values():
+            channel.close_idle()

@@ -32,6 +32,10 @@ DEFAULT_LEASE_TTL = 15.0
 """A holder rides out an outage of 8 s, several elections of a shard's leader."""
 DEFAULT_WINDOW = 1_000
 """Of a pipeline: operations enqueued and not answered. Some 10 ms of work for a cluster, which is a few round trips."""
+PING_AFTER_SECONDS = 0.5
+"""A connection is pinged when a call has waited this long and no byte has arrived."""
+PING_TIMEOUT_SECONDS = 1.0
+"""A connection is given up if a PING gets no answer for this long: ten times the longest stall that a node allows itself."""
 
 SCHEME = "raftcache://"
 

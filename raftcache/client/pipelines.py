@@ -1,24 +1,23 @@
-"""`raftcache.Pipeline` and `raftcache.AsyncPipeline`: one stream each, and on its event loop a task that writes and one that reads.
+"""`raftcache.Pipeline` and `raftcache.AsyncPipeline`: one stream each, with a thread or task that writes and one that reads.
 
     caller ─► enqueue ─► PipelineState ─► requests ─► stream
     caller ◄─ futures ◄─ PipelineState ◄─ responses ◄─┘
 
-A `Pipeline`'s stream lives on the event loop of the client's own thread. Its futures are settled by another thread, because their
-callbacks may block, or use the client.
+A `Pipeline`'s futures are settled by its reading thread, outside of all locks, because their callbacks may block, or use the client.
 """
 
 import asyncio
+import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext, suppress
-from queue import SimpleQueue
-from threading import Condition, Thread
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.calls import ping
-from raftcache.client.channels import Channels, MessageStream
+from raftcache.client.channels import MessageStream
 from raftcache.client.errors import ClientClosed
 from raftcache.client.failure import CallFailure, lost
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
@@ -50,72 +49,103 @@ class Pipeline(PipelineMethods):
         self._driver = driver
         self._timeout = timeout
         self._window = window
-        self._changed = Condition()
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
         """Guards the state; notified when there may be room."""
-        self._carrier: _Carrier[Future[Any]] | None = None
-        self._settled: SimpleQueue[list[Settled[Future[Any]]] | None] = SimpleQueue()
+        self._more = threading.Condition(lock)
+        """Notified when there is something to send, or the pipeline is finished."""
+        self._state: PipelineState[Future[Any]] | None = None
 
     def __enter__(self) -> Self:
         # A stream to a node that is not there would fail at the first operation. This one answered just now.
-        endpoint = self._driver.run(ping(self._driver.core, timeout=self._timeout)).address
         core = self._driver.core
-        state = PipelineState[Future[Any]](endpoint, self._timeout, self._window, core.clock, core.options.namespace)
-        carrier = self._carrier = _Carrier(state, self._changed, self._settled.put)
-        self._running = self._driver.transport.begin(self._carry)
-        self._settler = Thread(target=self._settle, args=(carrier,), name="raftcache-pipeline", daemon=True)
-        self._settler.start()
-        self._running.add_done_callback(carrier.finish)
-        self._running.add_done_callback(lambda _: self._settled.put(None))
+        endpoint = self._driver.run(ping(core, timeout=self._timeout)).address
+        self._stream = self._driver.open_stream(endpoint, PIPELINE)
+        state = self._state = PipelineState(endpoint, self._timeout, self._window, core.clock, core.options.namespace)
+        self._writer = threading.Thread(target=self._write, args=(state,), name="raftcache-pipeline", daemon=True)
+        self._reader = threading.Thread(target=self._read, args=(state,), name="raftcache-pipeline", daemon=True)
+        self._writer.start()
+        self._reader.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        assert self._carrier is not None
-        state = self._carrier.state
+        state = self._state
+        assert state is not None
+        if self._driver.process_id != os.getpid():
+            return  # A forked child leaves the pipeline to its parent.
         try:
             with self._changed:
                 state.closing = True
-                self._carrier.wake()
+                self._more.notify()
                 while kind is None and not state.finished():
                     self._changed.wait()
             if kind is None:
-                self._settler.join(GRACE_SECONDS)  # for the node to end the stream as well
+                self._reader.join(GRACE_SECONDS)  # for the node to end the stream as well
         finally:
-            self._running.cancel()
-            self._settler.join()
+            self._stream.cancel("the pipeline was ended")
+            self._reader.join()
+            self._writer.join()
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
-        carrier = self._carrier
-        if carrier is None:
+        state = self._state
+        if state is None:
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
         future: Future[T] = Future()
         with self._changed:
-            while not carrier.state.has_room():
+            while not state.has_room():
                 self._changed.wait()
-            carrier.state.enqueue(operation, future)
-            carrier.wake()
+            state.enqueue(operation, future)
+            self._more.notify()
         return future
 
-    async def _carry(self, channels: Channels) -> None:
-        assert self._carrier is not None
-        path, cluster = PIPELINE.path, self._driver.core.routes.cluster
-        stream = MessageStream(channels.open_stream(self._carrier.state.endpoint, path, cluster), PIPELINE)
-        async with asyncio.TaskGroup() as tasks:
-            writing = tasks.create_task(self._carrier.write(stream), name="raftcache-pipeline-writer")
-            await self._carrier.read(stream)
-            writing.cancel()
+    def _write(self, state: "PipelineState[Future[Any]]") -> None:
+        """The thread that sends requests, and ends the stream when everything is answered."""
+        while True:
+            with self._more:
+                while (request := state.next_request()) is None and not state.finished():
+                    self._more.wait()
+            if request is None:
+                self._stream.end()
+                return
+            self._stream.write(request)
+            if not self._stream.drain():
+                return
 
-    def _settle(self, carrier: "_Carrier[Future[Any]]") -> None:
-        """The thread that settles futures."""
-        for settled in iter(self._settled.get, None):
-            for one in settled:
-                one.apply()
+    def _read(self, state: "PipelineState[Future[Any]]") -> None:
+        """The thread that receives answers and settles futures, until the stream ends or an answer is overdue."""
+        failure: CallFailure | None = lost(state.endpoint, "the pipeline was ended")
+        try:
+            while (response := self._next_response(state)) is not None:
+                with self._changed:
+                    settled = state.on_response(response)
+                self._settle(state, settled)
+            failure = self._stream.failure
+        finally:
+            self._stream.cancel("the pipeline was ended")
             with self._changed:
-                carrier.state.on_told(settled)
-                self._changed.notify_all()
-                if carrier.state.finished():
-                    carrier.wake()
+                settled = state.on_end(failure)
+            self._settle(state, settled)
+
+    def _next_response(self, state: "PipelineState[Future[Any]]") -> PipelineResponse | None:
+        while True:
+            with self._changed:
+                seconds = state.expires_in()
+            try:
+                return self._stream.read(state.patience if seconds is None else seconds)
+            except TimeoutError:
+                if seconds is not None:
+                    self._stream.cancel("no answer in time")
+
+    def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[Settled[Future[Any]]]") -> None:
+        for one in settled:
+            one.apply()
+        with self._changed:
+            state.on_told(settled)
+            self._changed.notify_all()
+            if state.finished():
+                self._more.notify()
 
 
 class AsyncPipeline(AsyncPipelineMethods):
@@ -145,7 +175,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         state = PipelineState[asyncio.Future[Any]](
             endpoint, self._timeout, self._window, core.clock, core.options.namespace
         )
-        carrier = self._carrier = _Carrier(state, nullcontext(), self._on_settled)
+        carrier = self._carrier = _Carrier(state, self._on_settled)
         await self._tasks.__aenter__()
         self._tasks.create_task(carrier.write(stream), name="raftcache-pipeline-writer")
         reading = self._tasks.create_task(carrier.read(stream), name="raftcache-pipeline-reader")
@@ -186,48 +216,28 @@ class AsyncPipeline(AsyncPipelineMethods):
 
 
 class _Carrier(Generic[F]):
-    """Carries requests and responses between a pipeline's state and its stream, on the event loop of the stream.
+    """Carries requests and responses between the state of an `AsyncPipeline` and its stream."""
 
-    `lock` guards the state where other threads use it; `on_settled` is called under it.
-    """
-
-    def __init__(
-        self,
-        state: PipelineState[F],
-        lock: AbstractContextManager[object],
-        on_settled: Callable[[list[Settled[F]]], None],
-    ) -> None:
+    def __init__(self, state: PipelineState[F], on_settled: Callable[[list[Settled[F]]], None]) -> None:
         self.state = state
-        self._lock = lock
         self._on_settled = on_settled
         self.more = asyncio.Event()
         """There is something to send, or the end."""
-        self._asleep: asyncio.AbstractEventLoop | None = None
-        """The loop on which the writer waits for `more`; None: it will look by itself."""
         self._failure: CallFailure | None = lost(state.endpoint, "the pipeline was ended")
         """Why there are no more answers; None: the node ended the stream well."""
-
-    def wake(self) -> None:
-        """Sets `more` from another thread, under the lock."""
-        if self._asleep is not None:
-            loop, self._asleep = self._asleep, None
-            with suppress(RuntimeError):  # the loop is closed: `finish` was called, or will be
-                loop.call_soon_threadsafe(self.more.set)
 
     async def read(self, stream: PipelineStream) -> None:
         """Receives answers until the stream ends."""
         try:
             while (response := await stream.read()) is not None:
-                with self._lock:
-                    self._on_settled(self.state.on_response(response))
+                self._on_settled(self.state.on_response(response))
             self._failure = stream.failure
         finally:
             stream.cancel("the pipeline was ended")
 
     def finish(self, _: object) -> None:
         """There will be no more answers: `read` is over, or was cancelled before it began."""
-        with self._lock:
-            self._on_settled(self.state.on_end(self._failure))
+        self._on_settled(self.state.on_end(self._failure))
 
     async def write(self, stream: PipelineStream) -> None:
         """Sends requests; ends the stream when everything is answered, or an answer is overdue."""
@@ -235,9 +245,7 @@ class _Carrier(Generic[F]):
         with suppress(TimeoutError):
             while not state.finished():
                 self.more.clear()
-                with self._lock:
-                    request = state.next_request()
-                    self._asleep = asyncio.get_running_loop() if request is None else None
+                request = state.next_request()
                 if request is None:
                     await self._wait_for_more()
                 else:

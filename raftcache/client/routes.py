@@ -7,12 +7,16 @@ Rules of this file:
 - once an endpoint has failed, those that have answered before are preferred: the address that a node announces may not be reachable
   from here, as behind NAT;
 - an endpoint that did not answer is left alone for `AVOID_SECONDS`, unless nothing else is left; then one call at a time tries it;
+- an endpoint counts as not answering when attempts have timed out on it for `UNANSWERED_SECONDS` with no success in between, be it
+  one long attempt or many short ones;
 - safe with threads without a lock: single reads and writes of dicts, and a table that is replaced as a whole.
 """
 
+from dataclasses import dataclass
 from random import Random
 
 from raftcache.client.results import NodeInfo, ShardInfo, ShardMap
+from raftcache.client.steps import RECHECK_AFTER_SECONDS
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import IdentityMismatch
 from raftcache.kv.slots import SLOT_COUNT
@@ -20,6 +24,9 @@ from raftcache.v1 import shard_map_pb2, types_pb2
 
 AVOID_SECONDS = 1.0
 """About as long as a process takes to restart."""
+UNANSWERED_SECONDS = 1.75
+"""Longer than a transport needs to find a silent connection (1.5 s). A client that moved on earlier would try each of its dropped
+connections in turn, and never find that out."""
 
 NO_SHARD = -1
 
@@ -41,6 +48,19 @@ class Table:
                 self.slots[owned.lo : owned.hi] = [route.shard] * (owned.hi - owned.lo)
             known = (addresses.get(node, "") for node in route.replica_nodes)
             self.replicas[route.shard] = tuple(address for address in known if address)
+
+
+@dataclass(slots=True)
+class LeaderReport:
+    """One endpoint's answer to the question which nodes lead."""
+
+    asked_ns: int
+    response: shard_map_pb2.ShardMapResponse | None = None
+    """The answer. While the question is under way it is the answer before, if that is recent; else None."""
+
+    def is_recent(self, now_ns: int) -> bool:
+        """Whether the question was asked after every write that is slow by now was sent."""
+        return now_ns - self.asked_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 
 class ClientRoutes:
@@ -67,6 +87,10 @@ class ClientRoutes:
         self._first = random.randrange(len(seeds))
         self._failed_ns: dict[str, int] = {}
         """When an endpoint did not answer, if it has not since."""
+        self._unanswered_ns: dict[str, int] = {}
+        """When the first attempt began that timed out on an endpoint, if no attempt has succeeded there since."""
+        self.reports: dict[str, LeaderReport] = {}
+        """What each endpoint said about leaders when a slow write last asked it."""
 
     def shard_of(self, slot: int) -> int:
         """The shard that owns `slot`; `NO_SHARD` where it is not known, or the slot is none."""
@@ -111,11 +135,17 @@ class ClientRoutes:
                 return endpoint
         return min(endpoints, key=lambda endpoint: failed.get(endpoint, 0))
 
-    def learn(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
-        """An answer came from `endpoint`, with this header."""
+    def on_answer(self, endpoint: str) -> None:
+        """Records that `endpoint` has served a request."""
         if self._failed_ns:
             self._failed_ns.pop(endpoint, None)
+        if self._unanswered_ns:
+            self._unanswered_ns.pop(endpoint, None)
         self._heard.add(endpoint)
+
+    def learn(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
+        """An answer came from `endpoint`, with this header."""
+        self.on_answer(endpoint)
         hint = header.leader_address
         if hint:
             self.leaders[header.shard] = hint
@@ -136,6 +166,11 @@ class ClientRoutes:
         if self._endpoints[self._first % len(self._endpoints)] == endpoint:
             self._first += 1
         return False
+
+    def on_timeout(self, endpoint: str, *, began_ns: int, now_ns: int) -> bool:
+        """Records that an attempt on `endpoint` has timed out. Returns whether another endpoint should be asked at once."""
+        since_ns = self._unanswered_ns.setdefault(endpoint, began_ns)
+        return now_ns - since_ns >= UNANSWERED_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
 
     def on_unreachable(self, endpoint: str, now_ns: int) -> bool:
         """`endpoint` did not answer. Returns whether there is another that may."""

@@ -11,13 +11,17 @@ What the flow returns is what the caller gets; what it raises is what the caller
 decide: every driver that does these four steps is a complete client.
 """
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from raftcache.client.ops import Method
 
 T = TypeVar("T")
+
+RECHECK_AFTER_SECONDS = 2.0
+"""When a call's `recheck` is first run. By then a leader that is cut off has stepped down."""
+RECHECK_EVERY_SECONDS = 0.5
 
 
 class Waiter(Protocol):
@@ -43,6 +47,10 @@ class ClientCall:
     """Which cluster is meant, so that another one refuses; empty while that is not known."""
     hurried: bool = False
     """Somebody else may be asked: a connection is not waited for as long as there is time."""
+    repeatable: bool = False
+    """The request may be sent again, so the call is given up as soon as its connection is silent."""
+    recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
+    """Makes a flow that the driver runs periodically while the call is slow. If it returns false, the call fails as overdue."""
 
 
 @dataclass(slots=True)

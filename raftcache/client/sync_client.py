@@ -2,16 +2,18 @@
 
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
+from raftcache.client import calls
 from raftcache.client.arguments import whole
+from raftcache.client.blocking_transport import BlockingTransport
 from raftcache.client.errors import ClientClosed
 from raftcache.client.expiry import Duration
 from raftcache.client.methods import SyncMethods
 from raftcache.client.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
-from raftcache.client.results import EventKind
+from raftcache.client.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver, SyncTransport
 
 if TYPE_CHECKING:
@@ -29,7 +31,7 @@ connections would be to do it with the parent's sockets."""
 
 
 class Client(SyncMethods, Configured):
-    """A client of a raftcache cluster. Safe with threads, and after a fork: make one for the whole program.
+    """A client of a raftcache cluster. Safe with threads, with gevent and after a fork: make one for the whole program.
 
         with raftcache.Client("n1:7400,n2:7400,n3:7400") as rc:
             rc.put("user:42", b"ada")
@@ -116,6 +118,11 @@ class Client(SyncMethods, Configured):
     ) -> None:
         self.close()
 
+    def _scan_pages(self, prefix: bytes | None) -> Iterator[list[Entry]]:
+        """`scan` page by page, for `raftcache export`, which must know when each entry was fetched."""
+        driver = self._here()
+        return map(driver.run, calls.scan(driver.core, prefix=prefix))
+
     def _begin(self) -> None:
         self._driver = self._new_driver()
         self._lock = threading.Lock()
@@ -143,6 +150,4 @@ class Client(SyncMethods, Configured):
             from raftcache.client.grpcio_transports import GrpcioTransport
 
             return GrpcioTransport(self._options)
-        from raftcache.client.thread_transport import ThreadTransport
-
-        return ThreadTransport(self._options)
+        return BlockingTransport(self._options)

@@ -5,25 +5,26 @@ One `SyncDriver` belongs to one process: a forked child makes its own, and lets 
 
 import os
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from random import Random
 from threading import Event
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
+
+from google.protobuf.message import DecodeError
 
 from raftcache.client.course import Core
+from raftcache.client.failure import CallFailure
 from raftcache.client.flows import close_sessions, run_operation
-from raftcache.client.ops import Operation
+from raftcache.client.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.options import Options
 from raftcache.client.sessions import WriteSessions
 from raftcache.client.steps import ClientCall, Flow, Pause, Together, WaitFor
 from raftcache.clock import SystemClock
 
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from raftcache.client.channels import Channels
-
 T = TypeVar("T")
+
+RunFlow = Callable[[Flow[bool]], bool]
+"""Runs the flow that the `recheck` of a call has made, and returns its result."""
 
 
 def new_core(options: Options, new_waiter: Callable[[], Any], cluster: str) -> Core:
@@ -35,24 +36,81 @@ def new_core(options: Options, new_waiter: Callable[[], Any], cluster: str) -> C
     return core
 
 
+class SyncByteStream(Protocol):
+    """Messages in both directions, for one thread that writes and one that reads. Any thread may cancel it."""
+
+    failure: CallFailure | None
+    """Why the stream ended, after `read` has returned None; None if it ended well."""
+
+    def write(self, message: bytes) -> None:
+        """Queues a message, without blocking."""
+        ...
+
+    def drain(self) -> bool:
+        """Blocks until the next message may be written. Returns false if the stream is over."""
+        ...
+
+    def end(self) -> None:
+        """Tells the node that there is no more to send."""
+        ...
+
+    def read(self, seconds: float) -> bytes | None:
+        """The next message; None if there are no more. Raises: `TimeoutError` after `seconds`, and may be called again."""
+        ...
+
+    def cancel(self, why: str) -> None:
+        """Ends the stream, unless it has ended."""
+        ...
+
+
 class SyncTransport(Protocol):
     """How calls are made. Safe with threads."""
 
-    def call(self, call: ClientCall) -> Any:
+    def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
         """The answer's message, or a `CallFailure`. Raises: `ConfigError` for what no attempt can mend; `ClientClosed`."""
         ...
 
-    def together(self, calls: list[ClientCall]) -> list[Any]:
+    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         """As `call`, several at once; in their order."""
         ...
 
-    def begin(self, work: "Callable[[Channels], Coroutine[Any, Any, T]]") -> "Future[T]":
-        """Runs a coroutine that uses streams, on the transport's own event loop. `close` cancels it. Raises: as `call`."""
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> SyncByteStream:
+        """Begins a stream of the method `path`, meant for `cluster`, without blocking. Raises: as `call`."""
         ...
 
     def close(self) -> None:
         """Closes all connections; calls in flight end."""
         ...
+
+
+class SyncMessageStream(Generic[Request, Response]):
+    """A `SyncByteStream` of protobuf messages."""
+
+    def __init__(self, stream: SyncByteStream, method: StreamMethod[Request, Response]) -> None:
+        self._stream = stream
+        self._method = method
+        self.drain = stream.drain
+        self.end = stream.end
+        self.cancel = stream.cancel
+
+    @property
+    def failure(self) -> CallFailure | None:
+        """Why the stream ended, after `read` has returned None; None if it ended well."""
+        return self._stream.failure
+
+    def write(self, request: Request) -> None:
+        """Queues a message, without blocking."""
+        self._stream.write(request.SerializeToString())
+
+    def read(self, seconds: float) -> Response | None:
+        """The next message; None if there are no more. Raises: `TimeoutError` after `seconds`, and may be called again."""
+        data = self._stream.read(seconds)
+        if data is not None:
+            try:
+                return self._method.parse(data)
+            except DecodeError:
+                self._stream.cancel(f"a response is no message of {self._method.path}")
+        return None
 
 
 class SyncDriver:
@@ -70,7 +128,7 @@ class SyncDriver:
         try:
             while True:
                 step = flow.send(answer)
-                answer = call(step) if type(step) is ClientCall else self._others(step)
+                answer = call(step, self.run) if type(step) is ClientCall else self._others(step)
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -80,6 +138,12 @@ class SyncDriver:
     def run_operation(self, operation: Operation[T], timeout: float | None, consistency: str | None = None) -> T:
         """Runs one operation. Raises: `RaftCacheError`."""
         return self.run(run_operation(self.core, operation, timeout, consistency))
+
+    def open_stream(
+        self, endpoint: str, method: StreamMethod[Request, Response]
+    ) -> SyncMessageStream[Request, Response]:
+        """Begins a stream to `endpoint`. Raises: `ConfigError`, `ClientClosed`."""
+        return SyncMessageStream(self.transport.open_stream(endpoint, method.path, self.core.routes.cluster), method)
 
     def close(self) -> None:
         """Says goodbye and closes every connection; calls in flight end. May be called again."""
@@ -92,13 +156,13 @@ class SyncDriver:
     def _others(self, step: ClientCall | Together | Pause | WaitFor) -> Any:
         match step:
             case Together([call]):
-                return [self.transport.call(call)]
+                return [self.transport.call(call, self.run)]
             case Together(calls):
-                return self.transport.together(calls)
+                return self.transport.together(calls, self.run)
             case Pause(seconds):
                 time.sleep(seconds)
             case WaitFor(waiter, seconds):
                 cast(Event, waiter).wait(seconds)
             case ClientCall():
-                return self.transport.call(step)
+                return self.transport.call(step, self.run)
         return None

@@ -1,25 +1,22 @@
-"""`raftcache.Watch` and `raftcache.AsyncWatch`: the events of a `ResumingStream`, one by one.
-
-A `Watch`'s stream lives on the event loop of the client's own thread.
-"""
+"""`raftcache.Watch` and `raftcache.AsyncWatch`: the events of a stream that resumes by itself (`watch_stream`), one by one."""
 
 import asyncio
+import math
 from collections.abc import Iterable
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Self
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.calls import ping
-from raftcache.client.channels import Channels
 from raftcache.client.course import Core
 from raftcache.client.errors import ClientClosed
 from raftcache.client.keys import bounds_of, encode_key
 from raftcache.client.ops import entry_of
 from raftcache.client.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream
+from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream, SyncResumingStream
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest
 from raftcache.kv.position import Position
 from raftcache.kv.slots import slot_of
@@ -84,7 +81,6 @@ class _Inbox:
 
     def __init__(self, core: Core, create: watch_pb2.WatchCreate, timeout: float) -> None:
         create.namespace = core.options.namespace
-        self._stream = ResumingStream(core, create, timeout)
         self._timeout = timeout
         self._events: list[Event] = []
         self._taken = 0
@@ -105,14 +101,6 @@ class _Inbox:
         if self._closed or not self._entered:
             raise ClientClosed("the watch is not open: use it in a `with` block")
         return self._taken == len(self._events)
-
-    async def _news(self, channels: Channels) -> list[watch_pb2.WatchResponse]:
-        """The confirmation, or the next events. Passes progress marks: they would pile up before a user who polls seldom."""
-        while True:
-            responses = await self._stream.read(channels)
-            if responses[0].events or not self._entered:
-                return responses
-            self._after = responses[-1].position
 
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
         self._events = [_event_of(event, response.shard) for response in responses for event in response.events]
@@ -138,7 +126,7 @@ class Watch(_Inbox):
     def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
         super().__init__(driver.core, create, timeout)
         self._driver = driver
-        self._reading: Future[list[watch_pb2.WatchResponse]] | None = None
+        self._stream = SyncResumingStream(driver.core, create, timeout)
 
     @property
     def position(self) -> str:
@@ -150,28 +138,23 @@ class Watch(_Inbox):
 
         Raises: `Compacted`; `Unavailable` if no node has served the watch for its own timeout: ask again to keep trying.
         """
+        until = math.inf if timeout is None else self._driver.core.clock.monotonic_ns() / NS_PER_SECOND + timeout
         with suppress(TimeoutError):
-            if self._is_empty():
-                self._read(timeout)
+            while self._is_empty():
+                self._read(until)
             return self._take()
         return None
 
     def close(self) -> None:
         """Ends the watch, and a loop over it."""
-
-        async def close_stream(_: Channels) -> None:
-            self._stream.close()
-
-        if not self._closed:
-            self._closed = True
-            with suppress(ClientClosed):
-                self._driver.transport.begin(close_stream)
+        self._closed = True
+        self._stream.close()
 
     def __enter__(self) -> Self:
         try:
             if self._driver.core.routes.table is None:
                 self._driver.run(ping(self._driver.core, timeout=self._timeout))  # learns of the other nodes
-            self._read(None)
+            self._read()
         except BaseException:
             self.close()
             raise
@@ -186,22 +169,15 @@ class Watch(_Inbox):
     def __next__(self) -> Event:
         try:
             while self._is_empty():
-                self._read(None)
+                self._read()
         except ClientClosed:
             if self._closed:
                 raise StopIteration from None
             raise
         return self._take()
 
-    def _read(self, timeout: float | None) -> None:
-        """Raises: `TimeoutError`; the read then goes on, for the next call."""
-        reading = self._reading = self._reading or self._driver.transport.begin(self._news)
-        try:
-            reading.exception(timeout)
-        except CancelledError:
-            raise ClientClosed("the client is closed") from None
-        self._reading = None
-        self._fill(reading.result())
+    def _read(self, until: float = math.inf) -> None:
+        self._fill(self._stream.read(self._driver, until))
 
 
 class AsyncWatch(_Inbox):
@@ -217,6 +193,7 @@ class AsyncWatch(_Inbox):
     def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
         super().__init__(driver.core, create, timeout)
         self._driver = driver
+        self._stream = ResumingStream(driver.core, create, timeout)
 
     @property
     def position(self) -> str:
@@ -264,7 +241,7 @@ class AsyncWatch(_Inbox):
         return self._take()
 
     async def _read(self) -> None:
-        self._fill(await self._news(await self._driver.transport.channels()))
+        self._fill(await self._stream.read(await self._driver.transport.channels()))
 
 
 def _event_of(message: watch_pb2.WatchEvent, shard: int) -> Event:

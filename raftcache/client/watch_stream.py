@@ -4,10 +4,13 @@ Rules of this file:
 - it reads only while its user waits for news. So a slow user slows the node's sending, and nothing piles up here;
 - a new stream begins at the last position that was handed on. Fragments without their position are dropped;
 - the node sends a progress mark every second, so a stream that stays silent is dead;
-- `read` may be cancelled at any time, and called again after any error. No event is lost or repeated by that.
+- `read` may be cancelled or time out at any moment, and called again after any error. No event is lost or repeated by that.
 """
 
 import asyncio
+import math
+import time
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.client.channels import Channels, MessageStream
@@ -16,94 +19,90 @@ from raftcache.client.errors import ClientClosed
 from raftcache.client.failure import CallFailure, failure_of_detail, lost
 from raftcache.client.ops import SERVICE, StreamMethod
 from raftcache.client.routes import NO_SHARD
+from raftcache.client.sync_driver import SyncDriver, SyncMessageStream
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Compacted, Unavailable
 from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse
 
 WATCH: Final = StreamMethod[WatchRequest, WatchResponse](f"{SERVICE}/Watch", WatchResponse.FromString)
 
 PROGRESS_MS: Final = 1000
-SILENCE_SECONDS: Final = 3.0
-"""Three progress marks."""
+SILENCE_SECONDS: Final = 2.5
+"""Two progress marks are missing by then."""
 RETRY_SECONDS: Final = 0.1
 """Between two streams: an election takes ten times as long."""
 
 
-class ResumingStream:
-    """See the module. Used by one task at a time."""
+class _Resumption:
+    """The decisions of one watcher: which responses are handed on, and when and where a new stream is opened."""
 
     def __init__(self, core: Core, create: WatchCreate, timeout: float) -> None:
         self._core = core
         self._create = create
         self._timeout = timeout
-        self._stream: MessageStream[WatchRequest, WatchResponse] | None = None
+        self._cancel: Callable[[str], None] | None = None
+        """Cancels the current stream; None if there is no stream."""
         self._endpoint = ""
         self._fragments: list[WatchResponse] = []
         self._silent_seconds = 0.0
         """Spent waiting for the next response, by all calls of `read`."""
         self._failing_seconds = 0.0
         """The same since the watch last worked."""
+        self._retry_at = 0.0
+        """The earliest time for the next stream, in seconds of the client's clock."""
         self._closed = False
 
-    async def read(self, channels: Channels) -> list[WatchResponse]:
-        """The responses up to the next position. Raises: `Compacted`, `Unavailable`, `ClientClosed`, the node's refusal."""
-        while not (self._closed or self._core.closed):
-            response = await self._next(channels)
-            if isinstance(response, CallFailure):
-                await self._recover(response)
-                continue
+    def close(self) -> None:
+        """Ends the watch for good."""
+        self._closed = True
+        if (cancel := self._cancel) is not None:
+            cancel("the watch was closed")
+
+    def _now(self) -> float:
+        return self._core.clock.monotonic_ns() / NS_PER_SECOND
+
+    def _require_open(self) -> None:
+        if self._closed or self._core.closed:
+            self._drop()
+            raise ClientClosed("the watch or its client is closed")
+
+    def _choose_endpoint(self) -> str:
+        self._endpoint = self._core.routes.endpoint_for(NO_SHARD, stale=True, now_ns=self._core.clock.monotonic_ns())
+        return self._endpoint
+
+    def _on_waited(self, began: float) -> None:
+        waited = self._now() - began
+        self._silent_seconds += waited
+        self._failing_seconds += waited
+
+    def _on_response(self, response: WatchResponse | None, ended_by: CallFailure | None) -> list[WatchResponse]:
+        """Takes what the stream gave: None at its end, with the reason `ended_by`. Returns the responses that are complete."""
+        self._silent_seconds = 0.0
+        if response is None:
+            self._recover(ended_by or lost(self._endpoint, "the node ended the watch"))
+        elif response.ended:
+            failure = failure_of_detail(response.error)
+            if isinstance(failure.error, Compacted):
+                failure.error.position = response.position
+            elif response.position:
+                self._create.position = response.position
+            self._recover(failure)
+        else:
             self._fragments.append(response)
             if not response.fragment:
                 self._create.position, self._failing_seconds = response.position, 0.0
                 responses, self._fragments = self._fragments, []
                 return responses
-        raise ClientClosed("the watch or its client is closed")
+        return []
 
-    def close(self) -> None:
-        """Ends it for good."""
-        self._closed = True
-        self._drop()
+    def _on_silence(self) -> None:
+        self._recover(lost(self._endpoint, "the watch has fallen silent"))
 
-    async def _next(self, channels: Channels) -> WatchResponse | CallFailure:
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        try:
-            async with asyncio.timeout(SILENCE_SECONDS - self._silent_seconds):
-                stream = self._stream or await self._open(channels)
-                response = await stream.read()
-        except TimeoutError:
-            return lost(self._endpoint, "the watch has fallen silent")
-        finally:
-            self._silent_seconds += loop.time() - began
-            self._failing_seconds += loop.time() - began
-        self._silent_seconds = 0.0
-        if response is None:
-            return stream.failure or lost(self._endpoint, "the node ended the watch")
-        if not response.ended:
-            return response
-        failure = failure_of_detail(response.error)
-        if isinstance(failure.error, Compacted):
-            failure.error.position = response.position
-        elif response.position:
-            self._create.position = response.position
-        return failure
-
-    async def _open(self, channels: Channels) -> MessageStream[WatchRequest, WatchResponse]:
-        routes = self._core.routes
-        self._endpoint = routes.endpoint_for(NO_SHARD, stale=True, now_ns=self._core.clock.monotonic_ns())
-        stream = self._stream = MessageStream(channels.open_stream(self._endpoint, WATCH.path, routes.cluster), WATCH)
-        try:
-            await stream.write(WatchRequest(create=self._create))
-        except asyncio.CancelledError:
-            self._drop()
-            raise
-        return stream
-
-    async def _recover(self, failure: CallFailure) -> None:
+    def _recover(self, failure: CallFailure) -> None:
         """Prepares a stream to another node, or raises."""
         self._drop()
         self._silent_seconds = 0.0
-        if self._closed or self._core.closed:
-            return
+        self._require_open()
         failure.error.node = self._endpoint
         if not failure.again:
             raise failure.error
@@ -116,9 +115,89 @@ class ResumingStream:
             why = f"no node has served the watch for {self._timeout:g} s: {failure.error.message}"
             raise Unavailable(why) from failure.error
         self._failing_seconds += RETRY_SECONDS
-        await asyncio.sleep(RETRY_SECONDS)
+        self._retry_at = self._now() + RETRY_SECONDS
 
     def _drop(self) -> None:
-        stream, self._stream, self._fragments = self._stream, None, []
-        if stream is not None:
-            stream.cancel("the watch has left this stream")
+        cancel, self._cancel, self._fragments = self._cancel, None, []
+        if cancel is not None:
+            cancel("the watch has left this stream")
+
+
+class ResumingStream(_Resumption):
+    """The stream of an `AsyncWatch`. Used by one task at a time."""
+
+    async def read(self, channels: Channels) -> list[WatchResponse]:
+        """The responses up to the next position. Raises: `Compacted`, `Unavailable`, `ClientClosed`, the node's refusal."""
+        while True:
+            if (pause := self._retry_at - self._now()) > 0:
+                await asyncio.sleep(pause)
+            self._require_open()
+            try:
+                response = await self._next(channels)
+            except TimeoutError:
+                self._on_silence()
+                continue
+            if responses := self._on_response(response, self._stream.failure):
+                return responses
+
+    async def _next(self, channels: Channels) -> WatchResponse | None:
+        began = self._now()
+        try:
+            async with asyncio.timeout(SILENCE_SECONDS - self._silent_seconds):
+                if self._cancel is None:
+                    await self._open(channels)
+                return await self._stream.read()
+        finally:
+            self._on_waited(began)
+
+    async def _open(self, channels: Channels) -> None:
+        opened = channels.open_stream(self._choose_endpoint(), WATCH.path, self._core.routes.cluster)
+        self._stream: MessageStream[WatchRequest, WatchResponse] = MessageStream(opened, WATCH)
+        self._cancel = opened.cancel
+        try:
+            await self._stream.write(WatchRequest(create=self._create))
+        except asyncio.CancelledError:
+            self._drop()
+            raise
+
+
+class SyncResumingStream(_Resumption):
+    """The stream of a `Watch`. One thread reads it; any may close it."""
+
+    def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
+        """The responses up to the next position.
+
+        Raises: `TimeoutError` at `until`, in seconds of the client's clock; otherwise as `ResumingStream.read`.
+        """
+        while True:
+            if (pause := self._retry_at - self._now()) > 0:
+                time.sleep(max(0.0, min(pause, until - self._now())))
+                if self._retry_at > until:
+                    raise TimeoutError
+            self._require_open()
+            if self._cancel is None:
+                self._open(driver)
+            try:
+                response = self._next(until)
+            except TimeoutError:
+                if self._silent_seconds >= SILENCE_SECONDS:
+                    self._on_silence()
+                elif self._now() >= until:
+                    raise
+                continue
+            if responses := self._on_response(response, self._stream.failure):
+                return responses
+
+    def _next(self, until: float) -> WatchResponse | None:
+        began = self._now()
+        try:
+            return self._stream.read(max(0.0, min(SILENCE_SECONDS - self._silent_seconds, until - began)))
+        finally:
+            self._on_waited(began)
+
+    def _open(self, driver: SyncDriver) -> None:
+        stream = driver.open_stream(self._choose_endpoint(), WATCH)
+        self._stream: SyncMessageStream[WatchRequest, WatchResponse] = stream
+        self._cancel = stream.cancel
+        stream.write(WatchRequest(create=self._create))
+        self._require_open()  # Another thread may have closed the watch before there was a stream to cancel.

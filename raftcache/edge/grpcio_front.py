@@ -47,9 +47,9 @@ from raftcache.edge.handlers import (
 from raftcache.transport.tls import ClientPortTls
 from raftcache.wire.grpc_wire import CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
 
-PING_INTERVAL_MIN_MS = 5_000
-"""How often clients may ping: they need 20 to 30 s through NAT and load balancers, and grpcio's default, 5 min, would
-cut them off as abusive."""
+PING_INTERVAL_MIN_MS = 250
+"""How often clients may ping. The Python client does so every 500 ms while it waits for an answer, and grpcio's default, 5 min, would
+cut it off as abusive."""
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()

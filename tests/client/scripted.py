@@ -15,7 +15,7 @@ from raftcache.client.failure import CallFailure
 from raftcache.client.ops import OPEN_SESSION, SHARD_MAP
 from raftcache.client.options import Options
 from raftcache.client.sessions import WriteSessions
-from raftcache.client.steps import ClientCall, Flow, Pause, Step, Together, WaitFor
+from raftcache.client.steps import RECHECK_AFTER_SECONDS, ClientCall, Flow, Pause, Step, Together, WaitFor
 from raftcache.errors import RaftCacheError
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 from tests.simulation.clock import ManualClock
@@ -150,5 +150,7 @@ class Scripted:
         if callable(answer):
             answer = answer(call)
         if isinstance(answer, CallFailure) and answer.timed_out:
-            self.clock.advance_ns(int(call.seconds * 1e9))
+            # A transport ends a write early if its leader has changed.
+            seconds = call.seconds if call.recheck is None else min(call.seconds, RECHECK_AFTER_SECONDS)
+            self.clock.advance_ns(int(seconds * 1e9))
         return answer

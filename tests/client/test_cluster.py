@@ -10,8 +10,8 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed, DeadlineExceeded
+from raftcache.client.blocking_transport import BlockingTransport
 from raftcache.client.options import Transport
-from raftcache.client.thread_transport import ThreadTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from tests.client.conftest import PATIENCE_SECONDS, SHARDS
 from tests.support.cluster import Cluster
@@ -19,11 +19,10 @@ from tests.support.cluster import Cluster
 
 def endpoints_of(rc: Client) -> set[str]:
     """Whom a client has connected to."""
-    transport = rc._driver.transport
-    assert isinstance(transport, ThreadTransport)
-    assert transport._thread is not None
-    channels: Any = transport._thread.channels
-    return {key if isinstance(key, str) else key[0] for key in channels._channels}  # grpcio's are for one library each
+    transport: Any = rc._driver.transport
+    if isinstance(transport, BlockingTransport):
+        return set(transport._pools)
+    return {endpoint for endpoint, _ in transport._pool._entries}
 
 
 @pytest.fixture

@@ -146,9 +146,9 @@ class Storm:
         """Until its node is gone."""
         tally, futures = self.pipeline, self.futures
         with rc.pipeline(window=50) as pipeline:
-            carrier = pipeline._carrier
-            assert carrier is not None
-            self.pipeline_is_full = lambda: not (carrier.state.has_room() or carrier.state._queue)
+            state = pipeline._state
+            assert state is not None
+            self.pipeline_is_full = lambda: not (state.has_room() or state._queue)
             try:
                 while not self.stopping:
                     futures.append(pipeline.incr(tally.key))

@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.client.errors import ConditionFailed
 from raftcache.client.failure import CallFailure, failure_of_detail
-from raftcache.client.grpcio_transports import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_of
+from raftcache.client.grpcio_pool import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_of
 from raftcache.client.results import Entry
 from raftcache.errors import (
     BatchTooLarge,

@@ -1,5 +1,7 @@
 """What a call does after each kind of failure: routing, stamps, pauses and deadlines, without a network."""
 
+from contextlib import suppress
+
 import pytest
 
 from raftcache.client import calls, flows, ops
@@ -391,6 +393,42 @@ def test_an_impatient_caller_learns_nothing_about_the_node() -> None:
         get(script, timeout=0.02)
     get(script)
     assert ["a:1", "a:1"] == script.endpoints
+
+
+@pytest.mark.parametrize("kind", ["get", "put", "put without a session", "batch without a session"])
+def test_short_timeouts_add_up_until_the_endpoint_is_left(kind: str) -> None:
+    """Four calls of half a second that time out in a row count like one attempt of two seconds."""
+    script = Scripted(*[overdue("a:1", sent=True)] * 5, sessions="without" not in kind)
+    for _ in range(5):
+        with suppress(DeadlineExceeded, AmbiguousResult):
+            if kind.startswith("batch"):
+                script.run(calls.batch(script.core, [ops.put(KEY1, b"v")], timeout=0.5))
+            else:
+                (get if kind == "get" else put)(script, timeout=0.5)
+    assert ["a:1"] * 4 == script.endpoints[:4]
+    assert "a:1" != script.endpoints[4]
+
+
+def test_an_answer_between_short_timeouts_keeps_the_endpoint() -> None:
+    """A node that is slow now and then is not avoided."""
+    script = Scripted(*[overdue("a:1", sent=True), get_answer()] * 6)
+    for _ in range(6):
+        with pytest.raises(DeadlineExceeded):
+            get(script, timeout=0.5)
+        get(script)
+    assert {"a:1"} == set(script.endpoints)
+
+
+@pytest.mark.parametrize(("leader", "waits"), [("a:1", True), ("c:1", False), ("", False)])
+def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool) -> None:
+    """Its attempt has all the time; it is given up when the endpoint knows another leader or none. Slow writes share the question."""
+    script = Scripted(put_answer(), put_answer())
+    for _ in range(2):
+        put(script, timeout=30.0)
+    assert [30.0, 30.0] == [call.seconds for call in script.calls]
+    script.table, script.maps = table(leaders=(leader, "b:1")), 0
+    assert [waits, waits] == [script.run(call.recheck(call)) for call in script.calls if call.recheck]
+    assert 1 == script.maps
 
 
 # --- Retries of writes ----------------------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """Pipelines without a stream: what leaves together, what an answer settles, and what an end means."""
 
 from concurrent.futures import Future
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +16,6 @@ from raftcache.client.pipeline_state import (
     PipelineState,
     Settled,
 )
-from raftcache.client.pipelines import Pipeline
 from raftcache.client.results import PutResult
 from raftcache.errors import BatchTooLarge, KeyTooLong, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.v1 import kv_pb2
@@ -215,19 +213,3 @@ def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_answer(s
     assert not state.finished()
     state.on_told(state.on_response(puts_ok(request)))
     assert state.finished()
-
-
-def test_a_pipeline_that_is_cancelled_before_it_begins_leaves_nobody_waiting() -> None:
-    """As by a client that closes in that moment: nothing was sent, and all are told."""
-    running: AnyFuture = Future()
-    driver: Any = SimpleNamespace(
-        core=SimpleNamespace(clock=ManualClock(), options=SimpleNamespace(namespace="")),
-        run=lambda ping: SimpleNamespace(address="a:1"),
-        transport=SimpleNamespace(begin=lambda work: running),
-    )
-    with Pipeline(driver, 5.0, 1) as pipeline:
-        future = pipeline.put("k", b"v")
-        running.cancel()
-        assert isinstance(future.exception(PATIENCE_SECONDS), Unavailable)
-        with pytest.raises(Unavailable):
-            pipeline.put("k", b"v")

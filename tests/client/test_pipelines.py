@@ -177,8 +177,7 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
         routes.cluster = own
         assert b"before" == rc.get(name).value  # type: ignore[union-attr]
         meant: list[str] = []
-        transport_of_threads: Any = rc._here().transport
-        channels = transport_of_threads._thread.channels
+        channels: Any = rc._here().transport
         open_stream = channels.open_stream
         monkeypatch.setattr(
             channels, "open_stream", lambda at, path, which: meant.append(which) or open_stream(at, path, which)

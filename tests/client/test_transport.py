@@ -3,17 +3,12 @@ whether it says rightly that a request had no effect.
 """
 
 import asyncio
-import concurrent.futures
 import contextlib
-import gc
 import gzip
-import inspect
 import socket
 import subprocess
 import sys
 import threading
-import time
-from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -23,19 +18,19 @@ from typing import Any, NamedTuple
 import pytest
 
 import raftcache
-from raftcache import dialing
-from raftcache.client import http2_channel, http2_connection, pipeline_state, thread_transport
+from raftcache import addresses, dialing
+from raftcache.client import connection_state, http2_calls, http2_channel, pipeline_state, redial
 from raftcache.client.async_transport import AsyncTransport, TaskCall
-from raftcache.client.channels import Channels, MessageStream
-from raftcache.client.errors import AmbiguousResult, ClientClosed
+from raftcache.client.blocking_transport import BlockingTransport
+from raftcache.client.channels import MessageStream
+from raftcache.client.errors import AmbiguousResult
 from raftcache.client.failure import CallFailure
 from raftcache.client.grpcio_transports import GrpcioAsyncTransport
-from raftcache.client.http2_channel import CONNECTIONS_MAX, Http2Channels
+from raftcache.client.http2_channel import CONNECTIONS_MAX
 from raftcache.client.ops import PIPELINE, Method
 from raftcache.client.options import Options
-from raftcache.client.pipelines import AsyncPipeline, Pipeline
+from raftcache.client.pipelines import AsyncPipeline
 from raftcache.client.steps import ClientCall
-from raftcache.client.thread_transport import ThreadCall, ThreadTransport, _LoopThread
 from raftcache.clock import SystemClock
 from raftcache.dialing import connected_socket
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, PermissionDenied, Unavailable
@@ -48,7 +43,6 @@ from raftcache.wire.http2_client import STREAM_ID_MAX
 from raftcache.wire.http2_errors import CANCEL, REFUSED_STREAM
 from raftcache.wire.http2_stream import DataReceived, HeadersReceived, Stream
 from tests.client.wire_node import OK_BODY, On, Peer, WireNode, answering, silent, until, when_complete, wire_node
-from tests.simulation.clock import ManualClock
 from tests.support.addresses import silent_port
 
 TOP = Path(__file__).parents[2]
@@ -67,8 +61,27 @@ def call(endpoint: str, *, seconds: float = PATIENCE_SECONDS, key: bytes = b"k")
 OPTIONS = Options(endpoints=("a:1",))
 
 
+class InThreads:
+    """A `BlockingTransport` with the methods of an `AsyncTransport`, so that one test covers both."""
+
+    def __init__(self, options: Options, loop: asyncio.AbstractEventLoop) -> None:
+        self.blocking = BlockingTransport(options)
+
+    async def call(self, call: ClientCall) -> Any:
+        return await asyncio.to_thread(self.blocking.call, call)
+
+    async def together(self, calls: list[ClientCall]) -> list[Any]:
+        return await asyncio.to_thread(self.blocking.together, calls)
+
+    async def close(self) -> None:
+        self.blocking.close()
+
+
+each_transport = pytest.mark.parametrize("kind", [AsyncTransport, InThreads])
+
+
 @asynccontextmanager
-async def transport(made: type[AsyncTransport] = AsyncTransport) -> AsyncIterator[AsyncTransport]:
+async def transport(made: Any = AsyncTransport) -> AsyncIterator[AsyncTransport]:
     """A transport of this loop."""
     found = made(OPTIONS, asyncio.get_running_loop())
     try:
@@ -91,9 +104,9 @@ class Both(NamedTuple):
 
 
 @asynccontextmanager
-async def both(on_event: On = answering, **options: Any) -> AsyncIterator[Both]:
+async def both(on_event: On = answering, *, kind: Any = AsyncTransport, **options: Any) -> AsyncIterator[Both]:
     """Both."""
-    async with wire_node(on_event, **options) as node, transport() as found:
+    async with wire_node(on_event, **options) as node, transport(kind) as found:
         yield Both(node, found)
 
 
@@ -130,13 +143,16 @@ async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTranspo
     assert [None, b"7", b"7"] == [dict(head).get(b"raftcache-cluster") for head in node.heads]
 
 
-async def test_who_may_ask_others_does_not_wait_for_a_silent_address(monkeypatch: pytest.MonkeyPatch) -> None:
+@each_transport
+async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
+    monkeypatch: pytest.MonkeyPatch, kind: Any
+) -> None:
     """It waits for a moment, once; who has nobody else to ask waits as long as a connection may take."""
-    monkeypatch.setattr(http2_channel, "HEAD_START_SECONDS", 0.01)
-    monkeypatch.setattr(http2_channel, "CONNECT_SECONDS", 1.0)
+    monkeypatch.setattr(redial, "HEAD_START_SECONDS", 0.01)
+    monkeypatch.setattr(redial, "CONNECT_SECONDS", 1.0)
     with contextlib.ExitStack() as held:
         endpoint = f"127.0.0.1:{silent_port(held)}"
-        async with transport() as found:
+        async with transport(kind) as found:
             hurried, patient = (
                 ClientCall(endpoint, METHOD, kv_pb2.GetRequest(), PATIENCE_SECONDS, hurried=hurried)
                 for hurried in (True, False)
@@ -153,11 +169,14 @@ async def test_who_may_ask_others_does_not_wait_for_a_silent_address(monkeypatch
             assert ["hurried", "patient"] == order
 
 
-async def test_a_name_is_reached_by_whichever_of_its_addresses_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+@each_transport
+async def test_a_name_is_reached_by_whichever_of_its_addresses_answers(
+    monkeypatch: pytest.MonkeyPatch, kind: Any
+) -> None:
     """One is dead without a word, one refuses, and the third is tried all the same (RFC 8305)."""
     with contextlib.ExitStack() as held:
         dead = silent_port(held)
-        async with both() as pair:
+        async with both(kind=kind) as pair:
             port = int(pair.node.endpoint.rpartition(":")[2])
             found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", each)) for each in (dead, 1, port)]
             resolve(monkeypatch, lambda _: found)
@@ -167,16 +186,17 @@ async def test_a_name_is_reached_by_whichever_of_its_addresses_answers(monkeypat
                 await connected_socket(asyncio.get_running_loop(), "several.test", 7400)
 
 
+@each_transport
 async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_and_says_nothing(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     """A node that hangs does so, and a proxy with nobody behind it. The next attempt begins with the next address."""
-    monkeypatch.setattr(http2_channel, "CONNECT_SECONDS", 0.5)
-    monkeypatch.setattr(http2_channel, "REDIAL_SECONDS_MAX", 0)
+    monkeypatch.setattr(redial, "CONNECT_SECONDS", 0.5)
+    monkeypatch.setattr(redial, "REDIAL_SECONDS_MAX", 0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
-        async with both() as pair:
-            addresses = (mute.getsockname(), ("127.0.0.1", int(pair.node.endpoint.rpartition(":")[2])))
-            resolve(monkeypatch, lambda _: [(socket.AF_INET, socket.SOCK_STREAM, 6, "", each) for each in addresses])
+        async with both(kind=kind) as pair:
+            found = (mute.getsockname(), ("127.0.0.1", int(pair.node.endpoint.rpartition(":")[2])))
+            resolve(monkeypatch, lambda _: [(socket.AF_INET, socket.SOCK_STREAM, 6, "", each) for each in found])
             async with asyncio.timeout(PATIENCE_SECONDS):
                 while OK_BODY != await pair.transport.call(call("several.test:7400")):
                     pass
@@ -208,10 +228,12 @@ async def test_a_name_whose_resolver_hangs_holds_up_no_other(monkeypatch: pytest
 def resolve(monkeypatch: pytest.MonkeyPatch, found: Callable[[str], list[Any]]) -> None:
     """From now on names have the addresses that `found` says."""
 
-    def getaddrinfo(host: str, port: int, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0) -> list[Any]:
+    def getaddrinfo(
+        host: str | bytes, port: int, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
+    ) -> list[Any]:
         if flags & socket.AI_NUMERICHOST:
             raise socket.gaierror(f"{host}:{port} is a name")
-        return found(host)
+        return found(host.decode() if isinstance(host, bytes) else host)
 
     monkeypatch.setattr(dialing.socket, "getaddrinfo", getaddrinfo)
 
@@ -219,8 +241,8 @@ def resolve(monkeypatch: pytest.MonkeyPatch, found: Callable[[str], list[Any]]) 
 def test_both_families_have_their_turn() -> None:
     """RFC 8305 §4: where IPv6 leads nowhere as a whole, its third address is no use before the first of IPv4."""
     six, four = (socket.AF_INET6, 1, 6, "", "::1"), (socket.AF_INET, 1, 6, "", "127.0.0.1")
-    assert [six, four, six, six] == dialing._by_turns([six, six, six, four])
-    assert [four] == dialing._by_turns([four])
+    assert [six, four, six, six] == addresses.by_turns([six, six, six, four])
+    assert [four] == addresses.by_turns([four])
 
 
 # --- Calls ------------------------------------------------------------------------------------------------------------
@@ -251,7 +273,8 @@ async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("size", [0, 16_380, 100_000, 3_000_000])
-async def test_requests_and_answers_of_any_size_arrive(size: int) -> None:
+@each_transport
+async def test_requests_and_answers_of_any_size_arrive(size: int, kind: Any) -> None:
     """Through windows that are smaller than they are, and many at once."""
     sizes: list[int] = []
 
@@ -262,7 +285,7 @@ async def test_requests_and_answers_of_any_size_arrive(size: int) -> None:
             sizes.append(event.stream.call)
             peer.answer(event.stream, bytes(size))
 
-    async with both(on_event) as pair:
+    async with both(on_event, kind=kind) as pair:
         assert [bytes(size)] * 5 == await pair.ask_many(5, key=bytes(size))
     assert [5 + len(kv_pb2.GetRequest(key=bytes(size)).SerializeToString())] * 5 == sizes
 
@@ -287,9 +310,10 @@ async def test_more_calls_than_the_node_allows_wait_for_their_turn() -> None:
         assert 2 == max(peer.open_max for peer in pair.node.peers)
 
 
-async def test_the_deadline_goes_along_and_is_kept_here_as_well() -> None:
+@each_transport
+async def test_the_deadline_goes_along_and_is_kept_here_as_well(kind: Any) -> None:
     """A node that says nothing is not waited for, and is told so; the call may have had an effect."""
-    async with both(silent) as pair:
+    async with both(silent, kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
         assert (WHO_KNOWS, True) == (outcome(failure), failure.timed_out)
         assert b"51m" == dict(pair.node.heads[0])[b"grpc-timeout"]
@@ -316,9 +340,10 @@ async def test_a_cancelled_call_is_cancelled_at_the_node() -> None:
 # --- What is certain ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_node_that_is_not_there_was_never_asked() -> None:
+@each_transport
+async def test_a_node_that_is_not_there_was_never_asked(kind: Any) -> None:
     """And for a moment nobody dials it again: calls fail at once, for the same reason."""
-    async with transport() as found:
+    async with transport(kind) as found:
         for _ in range(3):
             failure = await found.call(call("127.0.0.1:1"))
             assert (NO_EFFECT, True) == (outcome(failure), failure.unreachable)
@@ -327,18 +352,20 @@ async def test_a_node_that_is_not_there_was_never_asked() -> None:
 
 
 @pytest.mark.parametrize("endpoint", ["127.0.0.1:x", "127.0.0.1:70000", "nonsense", "\u00e4" * 70 + ":1"])
-async def test_an_address_that_leads_nowhere_was_never_asked(endpoint: str) -> None:
+@each_transport
+async def test_an_address_that_leads_nowhere_was_never_asked(endpoint: str, kind: Any) -> None:
     """Nodes say where they are; they may be wrong. That is told at once, and not when the time is over."""
-    async with transport() as found:
+    async with transport(kind) as found:
         failure = await found.call(call(endpoint))
         assert (NO_EFFECT, False) == (outcome(failure), failure.timed_out)
 
 
-async def test_a_node_that_came_back_is_found() -> None:
+@each_transport
+async def test_a_node_that_came_back_is_found(kind: Any) -> None:
     """After the moment in which it is left alone."""
     async with wire_node() as node:
         endpoint = node.endpoint
-    async with transport() as found:
+    async with transport(kind) as found:
         assert NO_EFFECT == outcome(await found.call(call(endpoint)))
         port = int(endpoint.rpartition(":")[2])
         back = WireNode(answering, Http2Limits(), None)
@@ -352,9 +379,10 @@ async def test_a_node_that_came_back_is_found() -> None:
 
 
 @pytest.mark.parametrize("hello", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x15\x03\x03\x00\x02\x02\x46", b"\0" * 40])
-async def test_who_speaks_something_else_was_never_asked(hello: bytes) -> None:
+@each_transport
+async def test_who_speaks_something_else_was_never_asked(hello: bytes, kind: Any) -> None:
     """HTTP/1, TLS, nonsense: calls wait for HTTP/2's hello before they are written."""
-    async with both(hello=hello) as pair:
+    async with both(hello=hello, kind=kind) as pair:
         failure = await pair.ask()
         assert NO_EFFECT == outcome(failure)
         assert isinstance(failure, CallFailure)
@@ -372,9 +400,10 @@ async def test_calls_that_waited_in_vain_are_not_kept() -> None:
         assert 1 == len(pair.transport._channels._channels[pair.node.endpoint]._waiting)
 
 
-async def test_who_says_nothing_was_never_asked() -> None:
+@each_transport
+async def test_who_says_nothing_was_never_asked(kind: Any) -> None:
     """Also where the call's time is over before the connection's."""
-    async with both(hello=b"") as pair:
+    async with both(hello=b"", kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
         assert (NO_EFFECT, True) == (outcome(failure), failure.timed_out)
 
@@ -417,9 +446,10 @@ async def test_a_call_that_leaves_after_its_end_may_have_had_an_effect(how: str)
         await until(lambda: len(pair.node.heads) == seen + 1)
 
 
-async def test_a_call_whose_connection_breaks_may_have_had_an_effect() -> None:
+@each_transport
+async def test_a_call_whose_connection_breaks_may_have_had_an_effect(kind: Any) -> None:
     """The node had read it, and hung up."""
-    async with both(when_complete(lambda peer, stream: peer.hang_up())) as pair:
+    async with both(when_complete(lambda peer, stream: peer.hang_up()), kind=kind) as pair:
         failure = await pair.ask()
         assert (WHO_KNOWS, OutcomeUnknown, True) == (outcome(failure), type(failure.error), failure.unreachable)
 
@@ -438,24 +468,27 @@ async def test_a_call_given_up_before_it_is_written_may_have_an_effect() -> None
 @pytest.mark.parametrize(
     ("code", "expected"), [(REFUSED_STREAM, NO_EFFECT), (CANCEL, WHO_KNOWS), (INTERNAL_ERROR, WHO_KNOWS)]
 )
-async def test_a_reset_is_no_effect_only_if_the_node_says_so(code: int, expected: tuple[bool, bool]) -> None:
+@each_transport
+async def test_a_reset_is_no_effect_only_if_the_node_says_so(code: int, expected: tuple[bool, bool], kind: Any) -> None:
     """REFUSED_STREAM: the node has not looked at it (RFC 9113 §8.7)."""
-    async with both(when_complete(lambda peer, stream: peer.http2.reset(stream, code))) as pair:
+    async with both(when_complete(lambda peer, stream: peer.http2.reset(stream, code)), kind=kind) as pair:
         assert expected == outcome(await pair.ask())
 
 
-async def test_a_refusal_after_half_an_answer_is_not_believed() -> None:
+@each_transport
+async def test_a_refusal_after_half_an_answer_is_not_believed(kind: Any) -> None:
     """It contradicts itself."""
 
     def contradict(peer: Peer, stream: Stream) -> None:
         peer.http2.sender.send_headers(stream, RESPONSE_HEAD)
         peer.http2.reset(stream, REFUSED_STREAM)
 
-    async with both(when_complete(contradict)) as pair:
+    async with both(when_complete(contradict), kind=kind) as pair:
         assert WHO_KNOWS == outcome(await pair.ask())
 
 
-async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest() -> None:
+@each_transport
+async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest(kind: Any) -> None:
     """The calls above the last id had no effect; the next call goes over a new connection."""
 
     def on_complete(peer: Peer, stream: Stream) -> None:
@@ -466,14 +499,15 @@ async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest() -> None
             first = peer.http2.streams[1]
             peer.answer(first)
 
-    async with both(when_complete(on_complete)) as pair:
+    async with both(when_complete(on_complete), kind=kind) as pair:
         answer, *refused = await pair.ask_many(3)
         assert (OK_BODY, [NO_EFFECT, NO_EFFECT]) == (answer, [outcome(failure) for failure in refused])
         assert OK_BODY == await pair.ask()
         assert 2 == len(pair.node.peers)
 
 
-async def test_a_connection_that_was_said_goodbye_is_closed_with_its_last_call() -> None:
+@each_transport
+async def test_a_connection_that_was_said_goodbye_is_closed_with_its_last_call(kind: Any) -> None:
     """By this end, if the other does not."""
     held: list[tuple[Peer, Stream]] = []
 
@@ -481,7 +515,7 @@ async def test_a_connection_that_was_said_goodbye_is_closed_with_its_last_call()
         peer.http2.accept_no_more()
         held.append((peer, stream))
 
-    async with both(when_complete(on_complete)) as pair, asyncio.TaskGroup() as group:
+    async with both(when_complete(on_complete), kind=kind) as pair, asyncio.TaskGroup() as group:
         asking = group.create_task(pair.ask(), name="call")
         await until(lambda: held)
         ((peer, stream),) = held
@@ -506,10 +540,11 @@ async def test_a_connection_whose_stream_ids_are_used_up_makes_way_for_another()
             await until(connection.gone.done)
 
 
-async def test_who_says_goodbye_at_once_was_never_asked() -> None:
+@each_transport
+async def test_who_says_goodbye_at_once_was_never_asked(kind: Any) -> None:
     """Calls do not wait for a connection that will never take them."""
     hello = frames.settings({}) + frames.goaway(0, 0)
-    async with both(hello=hello) as pair:
+    async with both(hello=hello, kind=kind) as pair:
         assert NO_EFFECT == outcome(await pair.ask())
 
 
@@ -521,33 +556,34 @@ async def test_closing_twice_at_once_is_fine() -> None:
             group.create_task(pair.transport.close(), name=f"close-{number}")
 
 
-async def test_a_node_that_breaks_the_protocol_loses_its_calls() -> None:
+@each_transport
+async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> None:
     """They were sent."""
-    async with both(when_complete(lambda peer, stream: peer.raw(frames.window_update(0, 0)))) as pair:
+    async with both(when_complete(lambda peer, stream: peer.raw(frames.window_update(0, 0))), kind=kind) as pair:
         failure = await pair.ask()
         assert WHO_KNOWS == outcome(failure)
         assert "broke HTTP/2" in failure.error.message
 
 
-async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+@each_transport
+async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
     """A connection without a sign of life is given up: no ping is answered, while the call has all the time it wants."""
-    monkeypatch.setattr(http2_connection, "KEEPALIVE_SECONDS", 0.02)
-    monkeypatch.setattr(http2_connection, "KEEPALIVE_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr(http2_calls, "UNREPEATABLE_GRACE_SECONDS", 0.02)
 
     def stop_reading(peer: Peer, stream: Stream) -> None:
         assert peer.transport is not None
         peer.transport.pause_reading()
 
-    async with both(when_complete(stop_reading)) as pair:
+    async with both(when_complete(stop_reading), kind=kind) as pair:
         failure = await pair.ask()
         assert WHO_KNOWS == outcome(failure)
         assert "no sign of life" in failure.error.message
 
 
-async def test_a_quiet_connection_that_answers_pings_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+@each_transport
+async def test_a_quiet_connection_that_answers_pings_is_kept(kind: Any) -> None:
     """However long its calls take."""
-    monkeypatch.setattr(http2_connection, "KEEPALIVE_SECONDS", 0.005)
-
     held: list[tuple[Peer, Stream]] = []
 
     def on_complete(peer: Peer, stream: Stream) -> None:
@@ -561,7 +597,7 @@ async def test_a_quiet_connection_that_answers_pings_is_kept(monkeypatch: pytest
         handlers[frames.PING] = on_ping
         peer.http2._handlers = tuple(handlers)
 
-    async with both(when_complete(on_complete)) as pair, asyncio.TaskGroup() as group:
+    async with both(when_complete(on_complete), kind=kind) as pair, asyncio.TaskGroup() as group:
         asking = group.create_task(pair.ask(), name="call")
         await until(lambda: held)
         ((peer, stream),) = held
@@ -571,9 +607,10 @@ async def test_a_quiet_connection_that_answers_pings_is_kept(monkeypatch: pytest
         assert 1 == len(pair.node.peers)
 
 
-async def test_closing_tells_what_was_sent_from_what_was_not() -> None:
+@each_transport
+async def test_closing_tells_what_was_sent_from_what_was_not(kind: Any) -> None:
     """A call on its way is lost; one that waits for a connection had no effect; and so has every later one."""
-    async with both(silent) as pair, wire_node(hello=b"") as mute, asyncio.TaskGroup() as group:
+    async with both(silent, kind=kind) as pair, wire_node(hello=b"") as mute, asyncio.TaskGroup() as group:
         sent = group.create_task(pair.ask(), name="sent")
         waiting = group.create_task(pair.transport.call(call(mute.endpoint)), name="waiting")
         await until(lambda: bool(pair.node.heads and mute.peers))
@@ -651,14 +688,15 @@ async def test_a_head_that_is_all_there_is_may_come_again() -> None:
         assert 1 == len(pair.node.peers)
 
 
-async def test_good_trailers_mend_no_bad_head() -> None:
+@each_transport
+async def test_good_trailers_mend_no_bad_head(kind: Any) -> None:
     """Also where they have ended a good answer before."""
     heads = [HEAD, HEAD, HEAD, ((b":status", b"500"),)]
 
     def on_complete(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         replies(heads.pop(0), framed(OK_BODY), OK_TRAILERS)(peer, event)
 
-    async with both(on_complete) as pair:
+    async with both(on_complete, kind=kind) as pair:
         for _ in range(3):
             assert OK_BODY == await pair.ask()
         failure = await pair.ask()
@@ -666,11 +704,12 @@ async def test_good_trailers_mend_no_bad_head() -> None:
         assert "HTTP status 500" in failure.error.message
 
 
-async def test_answers_may_be_compressed() -> None:
+@each_transport
+async def test_answers_may_be_compressed(kind: Any) -> None:
     """Nobody is asked to, but some proxies do."""
     packed = gzip.compress(b"answer" * 100)
     body = b"\1" + len(packed).to_bytes(4, "big") + packed
-    async with both(replies((*HEAD, (b"grpc-encoding", b"gzip")), body, OK_TRAILERS)) as pair:
+    async with both(replies((*HEAD, (b"grpc-encoding", b"gzip")), body, OK_TRAILERS), kind=kind) as pair:
         assert b"answer" * 100 == await pair.ask()
 
 
@@ -776,142 +815,7 @@ async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.Mon
         await until(lambda: pair.node.peers[0].resets)
 
 
-# --- Threads ----------------------------------------------------------------------------------------------------------------
-
-
-def threads_named(name: str) -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name == name]
-
-
-async def test_threads_share_one_connection_and_leave_nothing_behind() -> None:
-    """Their calls meet in one thread of the transport's, which ends when it is closed."""
-    async with wire_node() as node:
-        found = ThreadTransport(OPTIONS)
-
-        def work(_: int) -> list[Any]:
-            return [found.call(call(node.endpoint)) for _ in range(20)]
-
-        asking = [asyncio.to_thread(work, number) for number in range(8)]
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one, name=f"thread-{number}") for number, one in enumerate(asking)]
-        assert [[OK_BODY] * 20] * 8 == [task.result() for task in tasks]
-        assert (1, 1) == (len(node.peers), len(threads_named("raftcache-client")))
-        await asyncio.to_thread(found.close)
-        assert [] == threads_named("raftcache-client")
-        assert (True, False) == outcome(found.call(call(node.endpoint)))
-        assert [(True, False)] * 2 == [outcome(one) for one in found.together([call(node.endpoint)] * 2)]
-
-
-async def test_calls_of_threads_that_were_answered_together_leave_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They come one after the other, as the interpreter lets their threads. Who calls alone is not waited for."""
-    found = ThreadTransport(OPTIONS)
-    thread = found._started()
-    started: list[ThreadCall] = []
-    coming: deque[ThreadCall] = deque()
-    monkeypatch.setattr(thread.channels, "start", started.append)
-    monkeypatch.setattr(thread, "_clock", ManualClock())
-    other_threads = SimpleNamespace(sleep=lambda _: thread._inbox.append(coming.popleft()) if coming else None)
-    monkeypatch.setattr(thread_transport, "time", other_threads)
-
-    async def look(*inbox: ThreadCall) -> None:
-        thread._inbox.extend(inbox)
-        thread._on_inbox()
-
-    calls = [ThreadCall(call("127.0.0.1:1")) for _ in range(8)]
-    for inbox, company, begun in ((2, 0, 2), (1, 2, 5), (1, 0, 6), (1, 1, 7)):
-        first = len(started)
-        coming.extend(calls[first + inbox : first + inbox + company])
-        asked = look(*calls[first : first + inbox])
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asked, thread.loop))
-        assert calls[:begun] == started
-    assert 1 == len(coming), "after a single call nobody is waited for"
-    await asyncio.to_thread(found.close)
-
-
-async def test_work_that_comes_in_the_last_turn_of_the_thread_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pipeline that is opened while another thread closes the client: its user waits for nothing that will not come."""
-    found = ThreadTransport(OPTIONS)
-    thread = found._started()
-    stopping, queued = threading.Event(), threading.Event()
-    call_soon_threadsafe = thread.loop.call_soon_threadsafe
-
-    def observed(*arguments: Any, **options: Any) -> Any:
-        handle = call_soon_threadsafe(*arguments, **options)
-        queued.set()
-        return handle
-
-    def stop() -> None:
-        thread.loop.stop()
-        stopping.set()
-        queued.wait(PATIENCE_SECONDS)
-
-    async def work(channels: Channels) -> None:
-        await asyncio.Event().wait()
-
-    def begin() -> None:
-        with pytest.raises((ClientClosed, concurrent.futures.CancelledError)):
-            found.begin(work).result(PATIENCE_SECONDS)
-
-    call_soon_threadsafe(stop)
-    stopping.wait(PATIENCE_SECONDS)
-    monkeypatch.setattr(thread.loop, "call_soon_threadsafe", observed)
-    await asyncio.to_thread(begin)
-
-
-async def test_a_pipeline_of_threads_ends_with_its_connection() -> None:
-    """Its user has all the time in the world, and does not need it."""
-
-    def hang_up(peer: Peer, event: HeadersReceived | DataReceived) -> None:
-        if event.data:
-            peer.hang_up()
-
-    def work(endpoint: str) -> BaseException | None:
-        core = SimpleNamespace(
-            clock=SystemClock(), routes=SimpleNamespace(cluster=""), options=SimpleNamespace(namespace="")
-        )
-        driver: Any = SimpleNamespace(core=core, run=lambda ping: SimpleNamespace(address=endpoint), transport=found)
-        with Pipeline(driver, 1e6, 10) as pipeline:
-            return pipeline.put("k", b"v").exception(PATIENCE_SECONDS)
-
-    found = ThreadTransport(OPTIONS)
-    async with wire_node(hang_up) as node:
-        assert isinstance(await asyncio.to_thread(work, node.endpoint), AmbiguousResult)
-        await asyncio.to_thread(found.close)
-
-
-async def test_a_transport_that_nobody_knows_any_more_ends_its_thread() -> None:
-    """Clients are forgotten without being closed."""
-    async with wire_node() as node:
-        ending = threads_named("raftcache-client")  # of tests before
-        found = ThreadTransport(OPTIONS)
-        assert OK_BODY == await asyncio.to_thread(found.call, call(node.endpoint))
-        (thread,) = [each for each in threads_named("raftcache-client") if each not in ending]
-        del found
-        gc.collect()
-        await asyncio.to_thread(thread.join, PATIENCE_SECONDS)
-        assert not thread.is_alive()
-
-
-async def test_a_thread_that_is_interrupted_gives_its_call_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As by Ctrl-C: the node is told, and the exception goes on."""
-    async with wire_node(silent) as node:
-        found = ThreadTransport(OPTIONS)
-
-        def interrupted(started: Any, seconds: float) -> None:
-            while not node.heads:
-                time.sleep(0.001)
-            raise KeyboardInterrupt
-
-        monkeypatch.setattr("raftcache.client.thread_transport.ThreadCall.wait", interrupted)
-
-        def work() -> None:
-            with pytest.raises(KeyboardInterrupt):
-                found.call(call(node.endpoint))
-
-        await asyncio.to_thread(work)
-        await until(lambda: node.peers[0].resets)
-        assert [CANCEL] == node.peers[0].resets
-        await asyncio.to_thread(found.close)
+# --- The end of a program -------------------------------------------------------------------------------------------------
 
 
 async def test_a_program_ends_without_closing_anything() -> None:
@@ -968,15 +872,3 @@ async def test_an_async_client_that_nobody_closes_is_closed_by_its_loop() -> Non
         (peer,) = node.peers
         assert peer.transport is not None
         await until(peer.transport.is_closing)
-
-
-def test_what_a_stopped_loop_took_and_never_began_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between its last turn and its end a loop still takes callbacks. Whoever waits for one is told, and no coroutine is left."""
-    thread = _LoopThread(Http2Channels, None)
-    with monkeypatch.context() as held_open:
-        held_open.setattr(thread.loop, "close", lambda: None)
-        thread.close()
-    coroutine = asyncio.sleep(0)
-    assert thread.begin(coroutine).cancelled()
-    assert inspect.CORO_CLOSED == inspect.getcoroutinestate(coroutine)
-    thread.loop.close()

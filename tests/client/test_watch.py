@@ -1,13 +1,16 @@
 """`watch` of both clients against a real cluster."""
 
 import asyncio
+import queue
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
+from typing import Any
 
 import pytest
 
 from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
+from raftcache.client.blocking_transport import BlockingStream
 from raftcache.client.options import Transport
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.support.cluster import Cluster, wait_until
@@ -33,14 +36,24 @@ def test_events_tell_what_happened(client: Client, name: str) -> None:
 def test_progress_marks_do_not_queue_before_events(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program may poll less often than they come."""
     monkeypatch.setattr("raftcache.client.watch.PROGRESS_MS", 1)
+    monkeypatch.setattr("raftcache.client.grpcio_transports.SimpleQueue", queue.Queue)  # which can be looked into
     with client.watch(name) as watch:
         position = watch.position
         assert watch.get(timeout=0) is None
         client.put(f"{{{name}}}other", b"")
-        wait_until(lambda: watch.position != position, "a progress mark")
+        wait_until(lambda: watch.get(timeout=0) is None and watch.position != position, "a progress mark")
         client.put(name, b"1")
-        wait_until(watch._reading.done, "the event")
+        stream: Any = watch._stream._stream._stream
+        wait_until(lambda: any(name.encode() in message for message in unread(stream)), "the event")
         assert b"1" == watch.get(timeout=0).value
+
+
+def unread(stream: Any) -> list[bytes]:
+    """The messages that have arrived on a stream of either transport and were not read yet."""
+    if isinstance(stream, BlockingStream):
+        return list(stream._messages)
+    with stream._responses.mutex:
+        return list(stream._responses.queue)
 
 
 async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
@@ -80,8 +93,9 @@ def test_fragments_are_put_together(client: Client, name: str) -> None:
 def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: str) -> None:
     """That is how a program stops the thread that watches; the node forgets the watcher."""
     with ThreadPoolExecutor() as threads, client.watch(name) as watch:
+        position = watch._after
         loop = threads.submit(list, watch)
-        wait_until(lambda: watch._reading is not None, "the thread to wait")
+        wait_until(lambda: watch._after is not position, "the thread to pass a progress mark")
     assert [] == loop.result()
     wait_until(lambda: not any(node.metric("raftcache_watchers_open") for node in cluster.nodes), "no watchers")
 
