@@ -201,7 +201,7 @@ class QuotaExceeded(RaftCacheError):
 
 
 class Unauthenticated(RaftCacheError):
-    """The caller showed no valid certificate."""
+    """The caller showed no valid certificate, or does not trust the node's."""
 
     reason = "UNAUTHENTICATED"
     definite = True

@@ -26,7 +26,7 @@ from raftcache.client.ops import Method
 from raftcache.client.options import Options
 from raftcache.client.steps import ClientCall
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unavailable
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from raftcache.cli.options import Target
@@ -261,11 +261,13 @@ class AdminClient:
         )
         return answer
 
-    def _nobody(self, failed: list[CallFailure]) -> Failure:
+    def _nobody(self, failed: list[CallFailure]) -> Failure | Unauthenticated:
         if all(failure.reason == Unavailable.reason and not failure.unreachable for failure in failed):
             # They did answer.
             return Failure(failed[0].error.message, code=Exit.UNAVAILABLE)
         reasons = "; ".join(dict.fromkeys(failure.error.message for failure in failed))
+        if any(failure.reason == Unauthenticated.reason for failure in failed):
+            return Unauthenticated(reasons)
         return Failure(
             f"no node answers: {reasons}",
             code=Exit.UNAVAILABLE,

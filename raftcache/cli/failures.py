@@ -47,7 +47,7 @@ HINTS: dict[str, str] = {
     "STORAGE_FULL": "an operator must make room; reads still work",
     "DEADLINE_EXPIRED": _LATER,
     "DEADLINE_EXCEEDED": _LATER,
-    "UNAUTHENTICATED": "name a client certificate with --tls-cert and --tls-key",
+    "UNAUTHENTICATED": "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates",
 }
 
 _Value = TypeVar("_Value")

@@ -34,6 +34,7 @@ from raftcache.errors import (
     QuotaExceeded,
     RaftCacheError,
     SessionExpired,
+    Unauthenticated,
     Unavailable,
     WrongShard,
 )
@@ -175,10 +176,12 @@ class Course:
         return reason == SessionExpired.reason
 
     def pause_after(self, failure: CallFailure, *, at_once: bool) -> float | None:
-        """How many seconds to wait before the next attempt; None where there is no time for one.
+        """How many seconds to wait before the next attempt; None where there is no time for one, or no use in one.
 
         `at_once`: the next attempt goes elsewhere.
         """
+        if self._unauthenticated_at().issuperset(self._core.options.endpoints):
+            return None
         pauses = self._pauses
         self._pauses = pauses + 1
         remaining = self.remaining()
@@ -195,6 +198,8 @@ class Course:
         if failure.definite and failure.retry_after > ADVICE_SECONDS_MAX:
             # The node knows that this takes longer than the call: a full disk, for example.
             return self.marked(failure.error)
+        if self._unauthenticated_at():
+            return self.marked(Unauthenticated(self._told(self._cause_of(failure))))
         if self._causes and all(cause.reason == IdentityMismatch.reason for cause in self._causes.values()):
             advice = (
                 "none of the endpoints leads to this client's cluster any more; for another cluster make another client"
@@ -228,6 +233,15 @@ class Course:
         error.attempts = self.attempts
         error.elapsed = (self._core.clock.monotonic_ns() - self._start_ns) / NS_PER_SECOND
         return error
+
+    def _unauthenticated_at(self) -> set[str]:
+        """The endpoints at which a certificate was refused, if no node has ever served this client.
+
+        A client that has been served goes on trying: it may have open connections, and certificates may be in renewal.
+        """
+        if self._core.routes.table is not None:
+            return set()
+        return {endpoint for endpoint, cause in self._causes.items() if cause.reason == Unauthenticated.reason}
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
         """An attempt that had too little time to connect says less than the one before it."""

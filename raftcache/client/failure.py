@@ -40,6 +40,9 @@ from raftcache.wire.grpc_wire import (
 DOMAIN = "raftcache"
 """Of our ErrorInfo."""
 
+_CERTIFICATE_REFUSED = "'s certificate: "
+"""Part of what `handshakes.why_not_connected` says of a refused certificate, whichever side's it is."""
+
 _AGAIN = frozenset(
     {
         # Definite, and worth another attempt while the caller's own time is not up: an attempt may have less than that.
@@ -106,8 +109,12 @@ def failure_of_status(endpoint: str, code: int, message: str, details: bytes) ->
 
 
 def never_sent(endpoint: str, why: str) -> CallFailure:
-    """There is no connection, or it broke before the first byte of the request was handed to it."""
-    error = Unavailable(f"cannot connect: {endpoint}: {why}")
+    """There is no connection, or it broke before the first byte of the request was handed to it.
+
+    The error is `Unauthenticated` if one side has refused the other's certificate. Another endpoint may still accept it.
+    """
+    kind = Unauthenticated if _CERTIFICATE_REFUSED in why else Unavailable
+    error = kind(f"cannot connect: {endpoint}: {why}")
     return CallFailure(error, definite=True, again=True, unreachable=True)
 
 

@@ -13,7 +13,7 @@ from raftcache.client import AsyncClient, Client, Tls
 from raftcache.client.errors import DeadlineExceeded
 from raftcache.client.options import Transport
 from raftcache.client.tls import OfFiles, client_context, reason_of
-from raftcache.errors import ConfigError
+from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.v1 import shard_map_pb2
 from tests.client.scripted import table
 from tests.edge.certificates import Authority
@@ -69,7 +69,7 @@ def test_who_is_not_trusted_is_not_talked_to(endpoint: str, tls: Tls, tmp_path: 
 
     def complaint(wrong: Tls | None, seconds: float) -> str:
         with Client(endpoint, tls=wrong, timeout=seconds, transport=transport) as rc:
-            with pytest.raises(DeadlineExceeded) as raised:
+            with pytest.raises((DeadlineExceeded, Unauthenticated)) as raised:
                 rc.ping()
         return raised.value.message
 
@@ -81,6 +81,25 @@ def test_who_is_not_trusted_is_not_talked_to(endpoint: str, tls: Tls, tmp_path: 
         )
         # On a busy machine the time may be over before the handshake is.
         assert any(told in complaint(wrong, seconds) for seconds in (0.5, 5, 50))
+
+
+async def test_a_certificate_that_is_not_trusted_ends_the_first_call(endpoint: str, tls: Tls, tmp_path: Path) -> None:
+    """Waiting would not help, so both clients raise after one attempt. With another endpoint they try that one."""
+    wrong = replace(tls, ca=str(tmp_path / "other-ca.pem"))
+    with (
+        Client(endpoint, tls=wrong, timeout=30) as rc,
+        pytest.raises(Unauthenticated, match="does not trust") as raised,
+    ):
+        rc.ping()
+    assert 1 == raised.value.attempts
+    async with AsyncClient(endpoint, tls=wrong, timeout=30) as rc_of_loop:
+        with pytest.raises(Unauthenticated, match="does not trust"):
+            await rc_of_loop.ping()
+    misnamed = endpoint.replace("127.0.0.1", "[::ffff:127.0.0.1]")
+    with Client(misnamed, tls=tls, timeout=30) as rc, pytest.raises(Unauthenticated, match="mismatch"):
+        rc.ping()
+    with Client([misnamed, endpoint], tls=tls, timeout=30) as rc:
+        assert 7 == rc.ping().cluster
 
 
 @pytest.mark.parametrize(
@@ -117,9 +136,10 @@ async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Pat
     with Client(endpoint, tls=tls, timeout=30, transport=transport) as rc:
         async with AsyncClient(endpoint, tls=tls, timeout=30, transport=transport) as rc_of_loop:
             valid = exchange(stranger.chain, stranger.key)
-            with pytest.raises(DeadlineExceeded):
+            # Which of the two depends on whether the node's gRPC library says why it closes the connection.
+            with pytest.raises((DeadlineExceeded, Unauthenticated)):
                 rc.ping(timeout=0.5)
-            with pytest.raises(DeadlineExceeded):
+            with pytest.raises((DeadlineExceeded, Unauthenticated)):
                 await rc_of_loop.ping(timeout=0.5)
             exchange(*valid)
             assert 7 == rc.ping().cluster

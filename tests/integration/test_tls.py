@@ -13,9 +13,12 @@ from pathlib import Path
 
 import grpc
 import pytest
+from click.testing import CliRunner
 
 import raftcache
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import main
+from raftcache.cli.exits import Exit
 from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.support.cluster import Cluster, Node, running, wait_until
@@ -92,6 +95,39 @@ def test_client_with_a_certificate_is_served_by_every_node(cluster: Cluster, our
                 assert b"secret" == entry.value
     with raftcache.Client(cluster.endpoints, tls=tls) as client:
         assert 4 * len(cluster.nodes) == client.count()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "get k",
+        "put k v",
+        "scan",
+        "watch k",
+        "lock door -- true",
+        "status",
+        "events",
+        "cluster set balance off",
+        "init n:1",
+    ],
+)
+def test_command_with_a_wrong_certificate_ends_with_code_8(
+    cluster: Cluster, ours: Path, theirs: Path, command: str
+) -> None:
+    """Code 4 would tell a script to try again later, which cannot help."""
+    stranger = ("--tls-cert", str(theirs / "client-app.crt"), "--tls-key", str(theirs / "client-app.key"))
+    for authority, certificate in ((ours, ()), (ours, stranger), (theirs, stranger)):
+        options = (
+            "--endpoints",
+            cluster.endpoints,
+            "--timeout",
+            "5",
+            "--tls-ca",
+            str(authority / "ca.crt"),
+            *certificate,
+        )
+        result = CliRunner().invoke(main, [*options, *command.split()])
+        assert (Exit.PERMISSION, True) == (result.exit_code, "certificate" in result.stderr), result.output
 
 
 @pytest.mark.parametrize("who", ["without a certificate", "with another authority's certificate", "without TLS"])
