@@ -38,6 +38,7 @@ from benchmarks import (  # noqa: E402
     openloop,
     plots,
     report,
+    request_costs,
     routing,
     soak,
     systems,
@@ -64,7 +65,7 @@ COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
 """Both systems, in every run."""
 REPEATED = ("shards", "hop", "client")
 """Ours alone, in every run."""
-ONCE = ("lag", "openloop", "failover", "handover", "footprint", "idle")
+ONCE = ("lag", "openloop", "failover", "handover", "footprint", "idle", "costs")
 ASKED_FOR = ("sizes", "soak")
 """Long ones, which run only if they are named."""
 PARTS = (*COMPARED, *REPEATED, *ONCE, *ASKED_FOR)
@@ -120,6 +121,7 @@ class Bench:
             "handover": self._handover,
             "footprint": self._footprint,
             "idle": self._idle,
+            "costs": self._costs,
             "sizes": self._sizes,
             "soak": self._soak,
         }
@@ -262,6 +264,10 @@ class Bench:
             self.absolute.idle_shards = IDLE_SHARDS
             self.absolute.idle_cores = footprint.idle(ours, IDLE_SECONDS)
             say(f"  cores of each node: {', '.join(f'{cores:.3f}' for cores in self.absolute.idle_cores)}")
+
+    def _costs(self) -> None:
+        sizes = request_costs.QUICK if self.options.quick else request_costs.Sizes()
+        self.absolute.request_costs = request_costs.measure(self._directory(), sizes, say, front=self.options.front)
 
     # --- Results ------------------------------------------------------------------------------------------------------
 

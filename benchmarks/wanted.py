@@ -10,6 +10,8 @@ from benchmarks.figures import median_of
 from benchmarks.footprint import PUTS_LOAD, PUTS_OUTSTANDING
 from benchmarks.lag import NodeLag
 from benchmarks.measurement import OURS, PLAIN, STUBS, Summary
+from benchmarks.request_costs import RequestCost
+from tests.costs.measuring import MEMORY_BYTES
 
 MIB = 1 << 20
 
@@ -117,6 +119,8 @@ SOAK_P99_GROWTH_MAX = 1.5
 SOAK_MEMORY_GROWTH_MAX = 1.1
 NEW_LEADER_MEDIAN_SECONDS_MAX = 2.0
 NEW_LEADER_WORST_SECONDS_MAX = 4.0
+STALL_SECONDS_MAX = 0.1
+"""Of CPU time in one turn of the event loop, whatever is asked: one Raft tick."""
 ANONYMOUS_BYTES_MAX = 300 * MIB
 """A node with 1,000,000 keys of 100 bytes."""
 RESTART_SECONDS_MAX = 30.0
@@ -142,6 +146,8 @@ class Absolute:
     """By node."""
     idle_loop: dict[str, float] = field(default_factory=dict)
     """What `idle_loop` measured meanwhile: how late the machine lets a loop be that has nothing to do."""
+    request_costs: dict[str, RequestCost] = field(default_factory=dict)
+    """By the name of the load."""
     sizes_skipped: list[str] = field(default_factory=list)
     """What of the growing data was not measured, and why."""
     soak: dict[str, float] = field(default_factory=dict)
@@ -210,6 +216,23 @@ def _fsyncs(summaries: Sequence[Summary]) -> list[Verdict]:
     ]
 
 
+def _request_costs(costs: dict[str, RequestCost]) -> list[Verdict]:
+    slowest = max(costs, key=lambda name: costs[name].stall_seconds)
+    largest = max(costs, key=lambda name: costs[name].memory_bytes)
+    stall, size = costs[slowest].stall_seconds, costs[largest].memory_bytes
+    return [
+        Verdict(
+            f"longest stall of {len(costs)} loads, ms of CPU time ({slowest})",
+            f"<= {STALL_SECONDS_MAX * 1000:.0f}",
+            f"{stall * 1000:.0f}",
+            stall <= STALL_SECONDS_MAX,
+        ),
+        Verdict(
+            f"peak memory, MiB ({largest})", f"<= {MEMORY_BYTES // MIB}", f"{size / MIB:.0f}", size <= MEMORY_BYTES
+        ),
+    ]
+
+
 def _absolute(absolute: Absolute) -> list[Verdict]:
     found = []
     if absolute.new_leader_seconds:
@@ -234,6 +257,8 @@ def _absolute(absolute: Absolute) -> list[Verdict]:
                 found.append(
                     _below(f"kill -9 of {label} to serving again", absolute.footprint[name], RESTART_SECONDS_MAX)
                 )
+    if absolute.request_costs:
+        found += _request_costs(absolute.request_costs)
     if absolute.idle_cores:
         busiest = max(absolute.idle_cores)
         what = f"processor of the busiest node with {absolute.idle_shards} idle shards, share of a core"
