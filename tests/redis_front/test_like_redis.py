@@ -2,6 +2,7 @@
 
 import random
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -37,6 +38,39 @@ CHOICES = {
 }
 
 
+# Each line is a pipeline, with the quotes of a shell. NAME is the name of no script.
+FAILING_COMMANDS = r"""
+EXEC x
+MULTI;SET a 1;EXEC x;EXEC
+MULTI;MULTI;WATCH a;SET a 1;EXEC
+MULTI;WATCH;EXEC
+MULTI;DISCARD x;EXEC
+MULTI;UNWATCH;SELECT 99;HELLO 9;EXEC
+MULTI;EVALSHA abc 0;EXEC
+WATCH;MULTI;INCR a;EXEC
+SUBSCRIBE a;EXEC;MULTI;NOSUCH;GET
+NOSUCH a b c d e f g h i j k l
+CLIENT;CONFIG;OBJECT;MEMORY;SCRIPT;PUBSUB;CLUSTER
+CLUSTER nosuch;CLUSTER INFO;ASKING;READWRITE
+CLIENT LIST TYPE x;CLIENT LIST ID x;CLIENT LIST x;CLIENT LIST ID 0;CLIENT LIST TYPE master
+CLIENT SETNAME 'a b';CLIENT NO-EVICT x;HELLO x;HELLO 2 x;HELLO 2 AUTH a b;HELLO 2 SETNAME 'a b'
+COMMAND GETKEYS get;COMMAND GETKEYS get a b;COMMAND GETKEYS nosuch a;COMMAND GETKEYS ping a;COMMAND GETKEYS eval x 3 a;COMMAND GETKEYS eval x 0
+COMMAND nosuch;COMMAND GETKEYS object nosuch a
+CONFIG SET a;CONFIG SET a b c;CONFIG GET;CONFIG SET notify-keyspace-events '?'
+SELECT x;SELECT 16;SELECT 99999999999
+MEMORY USAGE s x;MEMORY USAGE s SAMPLES x;MEMORY USAGE s SAMPLES -1;MEMORY USAGE no SAMPLES 5
+WAIT x 0;WAIT 0 x;WAIT 0 -1
+INCRBYFLOAT s 1;INCRBYFLOAT f x;INCRBYFLOAT f inf;INCRBYFLOAT f nan;INCRBYFLOAT f ' 1';INCRBYFLOAT f 1e99999
+SETRANGE s -1 x;SETRANGE s x x;SETRANGE s 9999999999 '';GETRANGE s x 1
+COPY s s;COPY s {s}2 x;COPY s {s}3 DB;COPY s {s}4 DB x
+EXPIRE s x;EXPIRE s 1 x;EXPIRE s x x;EXPIRE s 9223372036854775807;EXPIREAT s 9223372036854775807;EXPIRE s -9223372036854775808
+GETEX s EX 0;GETEX no EX 0;GETEX no EX x;SET s 1 EX x;SETEX s 0 1;PSETEX s -1 1
+SCAN -1 MATCH none COUNT 99;SCAN 1x;SCAN '' COUNT 99 MATCH s;SCAN 0 COUNT x;SCAN 0 TYPE x;SCAN 0 COUNT x COUNT 1;SCAN 0 MATCH
+PUBSUB CHANNELS a b;PUBSUB SHARDCHANNELS a b;PUBSUB NUMPAT a;PING a b
+EVAL_RO "redis.call('set','s',1)" 1 s;EVAL_RO "redis.call('publish','s',1)" 1 s
+FLUSHDB a b;FLUSHALL x;AUTH a b c;SCRIPT FLUSH a b;TIME x;INFO nosuch
+EVALSHA abc x;EVALSHA NAME x;EVALSHA NAME 3;EVALSHA NAME 0;NOSUCH NAME NAME NAME NAME x
+""".strip().splitlines()
 # `\N` stands for a line break. `error({})` is left out: it crashes Redis 7.0.15.
 FAILING_SCRIPTS = r"""
 redis.call('nosuch')
@@ -191,6 +225,13 @@ def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tupl
         if expected != wire.received:
             differing.append((commands, expected, bytes(wire.received)))
     return differing
+
+
+def test_errors_of_commands_are_those_of_redis(redis: socket.socket) -> None:
+    """These are the mistakes that the random commands above do not make."""
+    lines = [line.replace(" NAME", " " + "a" * 40) for line in FAILING_COMMANDS]
+    pipelines = [[[word.encode() for word in shlex.split(each)] for each in line.split(";")] for line in lines]
+    assert [] == differences(redis, pipelines)
 
 
 def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:

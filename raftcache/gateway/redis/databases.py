@@ -165,6 +165,8 @@ class _Flush:
 
 def _select(client: Client, arguments: list[bytes]) -> object:
     database = integer(arguments[1])
+    if not -(1 << 31) <= database < 1 << 31:
+        raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
     if database and client.mode == "cluster":
         raise CommandError("ERR SELECT is not allowed in cluster mode")
     if not 0 <= database < DATABASES:

@@ -154,6 +154,8 @@ def _list(client: Client, arguments: list[bytes]) -> object:
         wanted = {integer(word, "ERR Invalid client ID") for word in words[1:]}
         clients = [each for each in clients if each.id in wanted]
     elif len(words) == 2 and words[0] == b"TYPE":
+        if words[1] not in (b"NORMAL", b"PUBSUB", b"MASTER", b"REPLICA", b"SLAVE"):
+            raise CommandError(f"ERR Unknown client type '{text(arguments[3])}'")
         clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
     elif words:
         raise CommandError(SYNTAX)
@@ -228,10 +230,16 @@ def _command_list(client: Client, arguments: list[bytes]) -> object:
 
 
 def _command_keys(client: Client, arguments: list[bytes]) -> object:
-    if arguments[2].upper() not in client.table.commands:
-        raise CommandError("ERR Invalid command specified")
-    command = client.table.find(arguments[2:])
-    keys = command.keys(arguments[2:])
+    try:
+        command = client.table.find(arguments[2:])
+    except CommandError as error:
+        known = str(error).startswith("ERR wrong number")
+        problem = "number of arguments specified for command" if known else "command specified"
+        raise CommandError(f"ERR Invalid {problem}") from None
+    try:
+        keys = command.keys(arguments[2:])
+    except CommandError:
+        keys = []
     if not keys and command.find_keys is None:
         raise CommandError("ERR The command has no key arguments")
     return keys
@@ -269,5 +277,5 @@ COMMANDS: Final[list[Command]] = [
     Command("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
     Command("command|list", 2, _ANY_TIME, serve=_command_list),
     Command("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
-    Command("command|getkeys", -3, _ANY_TIME, serve=_command_keys),
+    Command("command|getkeys", -4, _ANY_TIME, serve=_command_keys),
 ]

@@ -96,8 +96,10 @@ def _renamenx(view: View, arguments: list[bytes]) -> object:
 
 
 def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
-    if any(word.upper() == b"DB" for word in arguments[3:]):
-        raise refusal("ERR Copying to another database is not supported")
+    for at in range(3, len(arguments) - 1):
+        if arguments[at].upper() == b"DB":
+            integer(arguments[at + 1])
+            raise refusal("ERR Copying to another database is not supported")
 
 
 def _copy(view: View, arguments: list[bytes]) -> object:
@@ -118,6 +120,9 @@ def _put_copy(view: View, key: bytes, item: Item) -> None:
 
 
 def _memory_usage(view: View, arguments: list[bytes]) -> object:
+    for at in range(3, len(arguments), 2):
+        if arguments[at].upper() != b"SAMPLES" or at + 1 == len(arguments) or integer(arguments[at + 1]) < 0:
+            raise CommandError(SYNTAX)
     value = view.value(arguments[2])
     return None if value is None else len(arguments[2]) + len(value)
 

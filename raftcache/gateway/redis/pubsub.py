@@ -9,9 +9,9 @@ from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SH
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.jobs import pack, unpack
 from raftcache.gateway.redis.pacing import Steps
-from raftcache.gateway.redis.replies import CommandError, Encoded, refusal, text
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, Encoded, refusal, text
 from raftcache.gateway.redis.spread import Call
-from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later, wrong_arity
+from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later
 from raftcache.gateway.redis.view import View
 from raftcache.kv.limits import KvLimits, check_value
 from raftcache.kv.operations import Access
@@ -160,7 +160,9 @@ def _totals(answers: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, 
 
 def _channels(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     if len(arguments) > 3:
-        raise wrong_arity(f"pubsub|{text(arguments[1]).lower()}")
+        raise CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try PUBSUB HELP."
+        )
     return _survey(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], list)
 
 
@@ -172,6 +174,8 @@ def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
 
 
 def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
+    if len(arguments) % 2:
+        raise CommandError(SYNTAX)
     if len(arguments) != 4 or arguments[2].lower() != b"notify-keyspace-events":
         raise refusal(
             "ERR CONFIG SET changes only notify-keyspace-events; "

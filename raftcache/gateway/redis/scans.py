@@ -72,20 +72,22 @@ def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _scan(client: Client, arguments: list[bytes]) -> object:
-    if not re.fullmatch(rb"\d{1,20}", arguments[1]) or int(arguments[1]) >> 64:
+    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
+    if not re.fullmatch(rb"([+-]?\d{1,20})?", arguments[1]) or abs(int(arguments[1] or b"0")) >> 64:
         raise CommandError("ERR invalid cursor")
+    cursor = int(arguments[1] or b"0") % (1 << 64)
     options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     for at in range(2, len(arguments), 2):
         if arguments[at].upper() not in options or at + 1 == len(arguments):
             raise CommandError(SYNTAX)
         options[arguments[at].upper()] = arguments[at + 1]
+        if integer(options[b"COUNT"]) < 1:
+            raise CommandError(SYNTAX)
     count = integer(options[b"COUNT"])
-    if count < 1:
-        raise CommandError(SYNTAX)
     if options[b"TYPE"].lower() != b"string":
         return [b"0", []]
     pattern = Pattern(options[b"MATCH"])
-    return in_rounds(client, "redis.scan", partial(_scan_pages, client, int(arguments[1]), pattern, count))
+    return in_rounds(client, "redis.scan", partial(_scan_pages, client, cursor, pattern, count))
 
 
 def _scan_pages(client: Client, cursor: int, pattern: Pattern, count: int) -> Rounds:

@@ -184,6 +184,8 @@ class Scripts:
         if client.transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
+        if len(name) == 40:
+            _keys(arguments)  # Redis checks their number first, if the name can be one.
         raise CommandError(_NOSCRIPT)
 
     def _load(self, client: Client, arguments: list[bytes]) -> object:

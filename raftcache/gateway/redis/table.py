@@ -144,8 +144,7 @@ class Table:
         if command is None:
             command = self.commands.get(arguments[0].upper())
         if command is None:
-            rest = "".join([f"'{text(argument)}' " for argument in arguments[1:9]])
-            raise CommandError(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
+            raise _unknown_command(arguments)
         count = len(arguments)
         if command.subcommands and count > 1:
             subcommand = command.subcommands.get(arguments[1].upper())
@@ -157,6 +156,16 @@ class Table:
         if count != command.arity and not 0 < -command.arity <= count:
             raise wrong_arity(command.name)
         return command
+
+
+def _unknown_command(arguments: list[bytes]) -> CommandError:
+    shown = b""
+    for argument in arguments[1:]:
+        if len(shown) >= 128:
+            break
+        shown += b"'%b' " % argument[: 128 - len(shown)]
+    rest = shown.decode("utf-8", "surrogateescape")
+    return CommandError(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
 
 
 def wrong_arity(name: str) -> CommandError:
