@@ -44,7 +44,7 @@ class GrpcioTransport:
         try:
             with self._pool.use(call.endpoint) as use:
                 method = use.channel.unary_unary(call.method.path)
-                request, metadata = call.message.SerializeToString(), metadata_of(call.cluster)
+                request, metadata = call.message.SerializeToString(), metadata_of(call.cluster, call.traceparent)
                 try:
                     return answer_of(call, method(request, timeout=call.seconds, metadata=metadata))
                 except grpc.RpcError as error:
@@ -74,7 +74,9 @@ class GrpcioTransport:
             use = stack.enter_context(self._pool.use(call.endpoint))
             method = use.channel.unary_unary(call.method.path)
             future = method.future(
-                call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster)
+                call.message.SerializeToString(),
+                timeout=call.seconds,
+                metadata=metadata_of(call.cluster, call.traceparent),
             )
         except (ClientClosed, ValueError):
             return None
@@ -117,7 +119,7 @@ class GrpcioChannels:
         use = self.pool.use(call.endpoint)
         method = use.channel.unary_unary(call.path)
         call.connection = self  # type: ignore[assignment] # to be abandoned is all that a call needs here
-        future = method.future(call.request, timeout=call.seconds, metadata=metadata_of(call.cluster))
+        future = method.future(call.request, timeout=call.seconds, metadata=metadata_of(call.cluster, call.traceparent))
         self._under_way[call] = use, future
         future.add_done_callback(lambda _: _tell(self._loop, self._on_done, call))
 
@@ -167,7 +169,9 @@ class GrpcioAsyncTransport(AsyncTransport):
             method = use.channel.unary_unary(call.method.path)
             try:
                 data = await method(
-                    call.message.SerializeToString(), timeout=call.seconds, metadata=metadata_of(call.cluster)
+                    call.message.SerializeToString(),
+                    timeout=call.seconds,
+                    metadata=metadata_of(call.cluster, call.traceparent),
                 )
             except grpc.aio.AioRpcError as error:
                 return use.failed(error)

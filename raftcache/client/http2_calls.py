@@ -19,7 +19,15 @@ from raftcache.client.failure import CallFailure, failure_of_status, lost
 from raftcache.client.options import ANSWER_BYTES_MAX, metadata_of
 from raftcache.version import VERSION
 from raftcache.wire.grpc_reply import ReplyHead, reply_head, request_head, status_of
-from raftcache.wire.grpc_wire import UNKNOWN, MessageReader, Refusal, WireError, framed, whole_message
+from raftcache.wire.grpc_wire import (
+    TRACEPARENT_FIELD,
+    UNKNOWN,
+    MessageReader,
+    Refusal,
+    WireError,
+    framed,
+    whole_message,
+)
 from raftcache.wire.http2_sending import RequestShape
 from raftcache.wire.http2_stream import HeadersReceived
 
@@ -157,17 +165,20 @@ class Exchange:
 class PendingCall(Exchange):
     """One request and its one answer. Subclasses know who waits for it."""
 
-    __slots__ = ("request",)
+    __slots__ = ("request", "traceparent")
 
     def __init__(self, call: ClientCall) -> None:
         super().__init__(call.endpoint, call.method.path, call.seconds, call.cluster)
         self.hurried = call.hurried
         if not call.repeatable:
             self.grace_seconds = UNREPEATABLE_GRACE_SECONDS
+        self.traceparent = call.traceparent
         self.request: bytes = call.message.SerializeToString()
 
     def send(self, connection: ConnectionState, stream: Stream) -> None:
         shape = connection.shape(self.path, self.seconds, self.cluster)
+        if self.traceparent:
+            shape = RequestShape((*shape.head, (TRACEPARENT_FIELD, self.traceparent.encode())))
         connection.http2.sender.request(stream, shape, framed(self.request))
         self.request = b""
 

@@ -11,7 +11,7 @@ from typing import Any, Literal, Self, get_args
 
 from raftcache.client.arguments import seconds
 from raftcache.errors import ConfigError, InvalidRequest
-from raftcache.wire.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD
+from raftcache.wire.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD, TRACEPARENT_FIELD
 
 Routing = Literal["direct", "gateway"]
 """`direct`: each request goes to the leader of its shard, as the shard map has it, and to any node where it is not known.
@@ -105,10 +105,11 @@ class Options:
         return self.timeout if timeout is None else seconds("timeout", timeout)
 
 
-def metadata_of(cluster: str) -> tuple[tuple[str, str], ...]:
-    """What every request says beside its message: which cluster it means, if that is known, and how large an answer may be."""
+def metadata_of(cluster: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
+    """What every request says beside its message: its cluster and its trace context, if they are known, and how large an answer may be."""
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
-    return (*meant, (REPLY_BYTES_FIELD.decode(), str(ANSWER_BYTES_MAX)))
+    traced = ((TRACEPARENT_FIELD.decode(), traceparent),) if traceparent else ()
+    return (*meant, *traced, (REPLY_BYTES_FIELD.decode(), str(ANSWER_BYTES_MAX)))
 
 
 def check_consistency(consistency: str) -> None:

@@ -12,10 +12,11 @@ decide: every driver that does these four steps is a complete client.
 """
 
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from raftcache.client.ops import Method
+from raftcache.client.trace_context import current_traceparent
 
 T = TypeVar("T")
 
@@ -51,6 +52,8 @@ class ClientCall:
     """The request may be sent again, so the call is given up as soon as its connection is silent."""
     recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
     """Makes a flow that the driver runs periodically while the call is slow. If it returns false, the call fails as overdue."""
+    traceparent: str = field(default_factory=current_traceparent)
+    """The W3C trace context of the caller's current span; empty if the application does not trace."""
 
 
 @dataclass(slots=True)

@@ -58,6 +58,9 @@ DETAILS_TRAILER: Final = b"grpc-status-details-bin"
 CLUSTER_FIELD: Final = b"raftcache-cluster"
 """Metadata of a request: the cluster that it is meant for, as a decimal number. Another cluster's node refuses it."""
 
+TRACEPARENT_FIELD: Final = b"traceparent"
+"""Metadata with the W3C trace context of the caller's span."""
+
 REPLY_BYTES_FIELD: Final = b"raftcache-reply-bytes-max"
 """Metadata of a request: the largest answer that its caller takes, as a decimal number of bytes."""
 

@@ -36,7 +36,9 @@ _CACHED_BLOCK_BYTES_MAX: Final = 512
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """Secrets: neither we nor any intermediary may put them into a table, where compression could betray them (§7.1.3)."""
-_NOT_INDEXED: Final = frozenset({b"grpc-timeout", b"grpc-message", b"grpc-status-details-bin", b"content-length"})
+_NOT_INDEXED: Final = frozenset(
+    {b"grpc-timeout", b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
+)
 """Differ from call to call: in the table they would only push out what repeats."""
 
 
