@@ -96,6 +96,8 @@ class PipelineState(Generic[F]):
         """No more will be enqueued."""
         self.broken: RaftCacheError | None = None
         """Why nothing more will be answered, once that is so."""
+        self.failing = False
+        """The latest operation has failed in a way that another node might avoid."""
 
     def has_room(self) -> bool:
         """Whether an operation may be enqueued; also true where it will be refused."""
@@ -184,13 +186,14 @@ class PipelineState(Generic[F]):
         name = result.WhichOneof("result")
         if name != item.operation.kind.field:
             return self._failed(item, failure_of_detail(result.error))
+        self.failing = False
         try:
             return Settled(item.future, item.operation.result_of(getattr(result, name)), None)
         except (ConditionFailed, RaftCacheError) as error:
             return Settled(item.future, None, self._marked(error))
 
     def _failed(self, item: _Enqueued[F], failure: CallFailure) -> Settled[F]:
-        error = failure.error
+        error, self.failing = failure.error, failure.again
         if item.operation.kind.writes and not failure.definite:
             error = AmbiguousResult(f"the write may have been applied: {error.message}", metadata=dict(error.metadata))
             error.shard = failure.error.shard

@@ -18,11 +18,13 @@ from typing import Any, Generic, Self, TypeVar
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.calls import ping
 from raftcache.client.channels import MessageStream
+from raftcache.client.course import Core
 from raftcache.client.errors import ClientClosed
 from raftcache.client.failure import CallFailure, lost
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
 from raftcache.client.ops import PIPELINE, Operation
 from raftcache.client.pipeline_state import GRACE_SECONDS, F, PipelineState, Settled
+from raftcache.client.routes import NO_SHARD
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.v1.kv_pb2 import PipelineRequest, PipelineResponse
 
@@ -87,6 +89,7 @@ class Pipeline(PipelineMethods):
             self._stream.cancel("the pipeline was ended")
             self._reader.join()
             self._writer.join()
+            _leave_if_failing(self._driver.core, state)
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
         state = self._state
@@ -192,6 +195,7 @@ class AsyncPipeline(AsyncPipelineMethods):
             self._stream.cancel("the pipeline was ended")
         # The body's exception is not the group's: it would come out wrapped.
         await self._tasks.__aexit__(None, None, None)
+        _leave_if_failing(self._driver.core, self._carrier.state)
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
         carrier = self._carrier
@@ -213,6 +217,12 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._room.set()
         if self._carrier.state.finished():
             self._carrier.more.set()
+
+
+def _leave_if_failing(core: Core, state: PipelineState[Any]) -> None:
+    """Sends the next pipeline elsewhere if this one ended with failures. A node that is cut off still answers the ping that picks it."""
+    if state.failing:
+        core.routes.on_not_leader(NO_SHARD, state.endpoint, "")
 
 
 class _Carrier(Generic[F]):

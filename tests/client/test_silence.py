@@ -15,6 +15,7 @@ from raftcache import AsyncClient, Client, RaftCacheError, ops
 from raftcache.client import async_driver, blocking_transport, grpcio_transports, recheck
 from raftcache.client.options import TRANSPORTS
 from raftcache.v1 import kv_pb2
+from raftcache.wire.http2_errors import REFUSED_STREAM
 from raftcache.wire.http2_stream import DataReceived, HeadersReceived, Stream
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.client.scripted import header, put_answer, table
@@ -236,5 +237,30 @@ async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch
                 await until(lambda: len(slow.writes) == 2)
                 slow.answer_last_write()
             assert 5 == (writing.result()[0] if batch else writing.result()).revision
+
+    await with_each_client(scenario)
+
+
+async def test_the_next_pipeline_leaves_a_node_that_answers_pings_and_no_operations() -> None:
+    """A node that is cut off from its peers behaves like that."""
+
+    def cut_off(peer: Peer, event: HeadersReceived | DataReceived) -> None:
+        if isinstance(event, HeadersReceived):
+            event.stream.call = dict(event.headers.fields)[b":path"]
+        if event.stream.call.endswith(b"ShardMap"):
+            if event.ended:
+                peer.answer(event.stream, table().SerializeToString())
+        elif event.data and event.stream.id in peer.http2.streams:
+            peer.http2.reset(event.stream, REFUSED_STREAM)
+
+    async def scenario(make: Callable[..., Any]) -> None:
+        async with wire_node(cut_off) as one, wire_node(cut_off) as other:
+            async with entered(make([one.endpoint, other.endpoint], routing="gateway")) as rc:
+                asked = set()
+                for _ in range(2):
+                    async with entered(rc.pipeline()) as pipeline:
+                        future = await do(pipeline.get, "k")
+                    asked.add(future.exception().node)
+            assert {one.endpoint, other.endpoint} == asked
 
     await with_each_client(scenario)

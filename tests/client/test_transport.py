@@ -12,6 +12,7 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -30,6 +31,7 @@ from raftcache.client.http2_channel import CONNECTIONS_MAX
 from raftcache.client.ops import PIPELINE, Method
 from raftcache.client.options import Options
 from raftcache.client.pipelines import AsyncPipeline
+from raftcache.client.routes import ClientRoutes
 from raftcache.client.steps import ClientCall
 from raftcache.clock import SystemClock
 from raftcache.dialing import connected_socket
@@ -806,7 +808,9 @@ async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.Mon
 
     async with both(silent) as pair:
         core = SimpleNamespace(
-            clock=SystemClock(), routes=SimpleNamespace(cluster=""), options=SimpleNamespace(namespace="")
+            clock=SystemClock(),
+            routes=ClientRoutes(("a:1",), direct=False, random=Random(1)),
+            options=SimpleNamespace(namespace=""),
         )
         driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)
         async with AsyncPipeline(driver, 0.5, 10) as pipeline:
