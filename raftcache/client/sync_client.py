@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from raftcache.client import calls
 from raftcache.client.arguments import whole
 from raftcache.client.blocking_transport import BlockingTransport
 from raftcache.client.errors import ClientClosed
@@ -120,6 +119,8 @@ class Client(SyncMethods, Configured):
 
     def _scan_pages(self, prefix: bytes | None) -> Iterator[list[Entry]]:
         """`scan` page by page, for `raftcache export`, which must know when each entry was fetched."""
+        from raftcache.client import calls
+
         driver = self._here()
         return map(driver.run, calls.scan(driver.core, prefix=prefix))
 
