@@ -43,6 +43,8 @@ class BlockingConnection(ConnectionState):
         super().__init__("https" if tls else "http", endpoint, clock)
         self.socket = connected
         self.closed = False
+        self.polled = False
+        """A background thread waits for the socket. `close` then leaves the descriptor to it, because the number may be reused."""
         self.unsent: bytes | memoryview = b""
         """Bytes that the socket did not take yet."""
         self._report_silence = on_silent
@@ -96,8 +98,9 @@ class BlockingConnection(ConnectionState):
         if not self.closed:
             self.interrupt(why)
             self.closed = True
-            self.socket.close()
             self.end(self._interrupted)
+        if not self.polled:
+            self.socket.close()
 
     def interrupt(self, why: str) -> None:
         """Shuts the socket down, so that the thread that uses the connection wakes up and closes it. Safe with threads."""

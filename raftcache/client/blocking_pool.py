@@ -193,6 +193,7 @@ class Pool:
             except OSError:  # The process has no descriptor left. The calls try again.
                 self._idle.append(connection)
                 return None
+            woken.setblocking(False)
             wake.setblocking(False)
             self._shared[connection] = wake
             if self._start_thread(lambda: self._serve(connection, woken)):  # noqa: B023 - the loop ends here
@@ -207,24 +208,27 @@ class Pool:
         try:
             while True:
                 with self.lock:
+                    connection.polled = False
                     connection.read()
                     seconds = connection.check_silence(self._clock.monotonic_ns())
                     if self._waiting:
                         self._dispatch()
                     connection.write()
                     # While no connection can be lent, the next call will soon need this one.
-                    if not connection.http2.streams and (len(self._lent) < LENT_MAX or not connection.http2.room):
+                    wanted = len(self._lent) >= LENT_MAX and connection.http2.room > 0
+                    if not (connection.http2.streams or wanted):
                         self._unshare(connection, woken)
                         self._keep(connection)
                         return
                     writable = [connection.socket] if connection.unsent else []
-                # The socket is closed only if another thread has failed to write to it. That thread wakes this one.
-                with suppress(ValueError, OSError):
-                    seconds = PING_AFTER_SECONDS if seconds is None else min(seconds, PING_AFTER_SECONDS)
-                    if woken.fileno() in wait_for([connection.socket, woken], writable, seconds):
+                    connection.polled = True
+                seconds = PING_AFTER_SECONDS if seconds is None else min(seconds, PING_AFTER_SECONDS)
+                if woken.fileno() in wait_for([connection.socket, woken], writable, seconds):
+                    with suppress(BlockingIOError):  # A greenlet in a forked child has read it.
                         woken.recv(4096)
         except BaseException:
             with self.lock:
+                connection.polled = False
                 connection.close("the thread that reads the connection has ended")
                 self._unshare(connection, woken)
             raise

@@ -121,6 +121,8 @@ class BlockingTransport:
             readable.append(connection.socket)
             if connection.unsent:
                 writable.append(connection.socket)
+            if connection.overdue_ns is not None and not connection.silent:
+                seconds = min(seconds, (connection.overdue_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
         if wait_for(readable, writable, seconds) and len(connections) == 1 and connections[0].read():
             return
         for connection in connections:

@@ -62,9 +62,9 @@ class ConnectionState:
         self._handed_id = 0
         """The last stream of which something was handed to the socket."""
         self._shapes: dict[tuple[str, int | None, str], RequestShape] = {}
-        self._waiting_ns: int | None = None
+        self.waiting_ns: int | None = None
         """Since when bytes from the node are expected and none have arrived; None: none are expected."""
-        self._overdue_ns: int | None = None
+        self.overdue_ns: int | None = None
         """When the PING that is under way is overdue; None: none is under way."""
         self._next_ping_ns = now_ns
         """The earliest time of the next PING. Servers close connections that ping too often."""
@@ -95,8 +95,8 @@ class ConnectionState:
         stream.call = call
         call.connection, call.stream = self, stream
         call.send(self, stream)
-        if self._waiting_ns is None:
-            self._waiting_ns = self._clock.monotonic_ns()
+        if self.waiting_ns is None:
+            self.waiting_ns = self._clock.monotonic_ns()
 
     def shape(self, path: str, seconds: float | None, cluster: str) -> RequestShape:
         """The headers of a request for the method `path` with a timeout of `seconds`, meant for `cluster`."""
@@ -134,9 +134,9 @@ class ConnectionState:
             self.end("it speaks HTTP/1")
             return
         self.heard_ns = now_ns = self._clock.monotonic_ns()
-        self._overdue_ns, self._unconfirmed_bytes = None, 0
+        self.overdue_ns, self._unconfirmed_bytes = None, 0
         self._on_events(self.http2.receive(data, now_ns))
-        self._waiting_ns = now_ns if self.http2.streams else None
+        self.waiting_ns = now_ns if self.http2.streams else None
 
     def data_to_send(self) -> bytes:
         """The next bytes for the socket; empty if there are none. From now on they count as sent."""
@@ -160,15 +160,15 @@ class ConnectionState:
 
         Returns the seconds until the next check, or None if nothing is expected from the node.
         """
-        if self._waiting_ns is None:
+        if self.waiting_ns is None:
             return None
-        if self._overdue_ns is None:
-            due_ns = max(self._waiting_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND), self._next_ping_ns)
+        if self.overdue_ns is None:
+            due_ns = max(self.waiting_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND), self._next_ping_ns)
             if now_ns < due_ns:
                 return (due_ns - now_ns) / NS_PER_SECOND
             self.ping(now_ns)
-        assert self._overdue_ns is not None, "a PING is under way"
-        late = (now_ns - self._overdue_ns) / NS_PER_SECOND
+        assert self.overdue_ns is not None, "a PING is under way"
+        late = (now_ns - self.overdue_ns) / NS_PER_SECOND
         if late < 0:
             return -late
         if not self.silent:
@@ -182,20 +182,15 @@ class ConnectionState:
 
     def ping(self, now_ns: int) -> None:
         """Queues a PING, unless one is under way or was sent a moment ago."""
-        if self._overdue_ns is not None or now_ns < self._next_ping_ns:
+        if self.overdue_ns is not None or now_ns < self._next_ping_ns:
             return
-        if self._waiting_ns is None:
-            self._waiting_ns = now_ns
+        if self.waiting_ns is None:
+            self.waiting_ns = now_ns
         self._next_ping_ns = now_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND)
         seconds = PING_TIMEOUT_SECONDS + min(1.0, self._unconfirmed_bytes / SLOW_LINK_BYTES_PER_SECOND)
-        self._overdue_ns = now_ns + int(seconds * NS_PER_SECOND)
+        self.overdue_ns = now_ns + int(seconds * NS_PER_SECOND)
         self.http2.ping(_ALIVE)
         self.touch()
-
-    @property
-    def waiting_ns(self) -> int | None:
-        """Since when bytes from the node are expected and none have arrived; None if none are expected."""
-        return self._waiting_ns
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
