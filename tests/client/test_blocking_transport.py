@@ -226,6 +226,7 @@ async def test_a_pipeline_of_a_closed_client_leaves_nobody_waiting() -> None:
         assert (True, []) == (error is not None and error.definite, node.peers)
 
 
+@pytest.mark.slow
 def test_clients_work_in_a_program_that_gevent_has_patched(cluster: Cluster) -> None:
     """Two clients, many greenlets, a watch, a pipeline, a lock, a timeout of gevent, a thread of the system, and a fork."""
     program = [sys.executable, "-m", "tests.client.gevent_main", cluster.endpoints, uuid.uuid4().hex]

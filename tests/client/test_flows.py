@@ -1,5 +1,6 @@
 """What a call does after each kind of failure: routing, stamps, pauses and deadlines, without a network."""
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
@@ -12,6 +13,7 @@ from raftcache.client.results import Entry, PutResult
 from raftcache.client.sessions import WINDOW, Ticket
 from raftcache.client.steps import ClientCall
 from raftcache.errors import (
+    BatchTooLarge,
     Corruption,
     DeadlineExpired,
     IdentityMismatch,
@@ -429,6 +431,15 @@ def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool
     script.table, script.maps = table(leaders=(leader, "b:1")), 0
     assert [waits, waits] == [script.run(call.recheck(call)) for call in script.calls if call.recheck]
     assert 1 == script.maps
+
+
+@pytest.mark.parametrize("operation", [get, put])
+def test_a_request_that_was_refused_for_its_cost_is_sent_nowhere_else(operation: Callable[[Scripted], object]) -> None:
+    """Every other leader would do the same work and refuse it as well."""
+    script = Scripted(failure_of_detail(error_detail(BatchTooLarge("it needs too much memory"))))
+    with pytest.raises(BatchTooLarge):
+        operation(script)
+    assert ["a:1"] == script.endpoints
 
 
 # --- Retries of writes ----------------------------------------------------------------------------------------------

@@ -130,6 +130,19 @@ def test_command_with_a_wrong_certificate_ends_with_code_8(
         assert (Exit.PERMISSION, True) == (result.exit_code, "certificate" in result.stderr), result.output
 
 
+@pytest.mark.slow
+def test_clients_with_a_certificate_work_under_gevent(cluster: Cluster, ours: Path) -> None:
+    """gevent replaces Python's TLS sockets with its own."""
+    files = [str(ours / name) for name in ("ca.crt", "client-app.crt", "client-app.key")]
+    program = [sys.executable, "-m", "tests.client.gevent_main", cluster.endpoints, "gevent", *files]
+    run = subprocess.run(
+        program, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False, timeout=60
+    )
+    with raftcache.Client(cluster.endpoints, tls=raftcache.Tls(*files)) as client:
+        client.delete_range(prefix="gevent")  # Another test counts all keys.
+    assert (0, "ok\n", "") == (run.returncode, run.stdout, run.stderr)
+
+
 @pytest.mark.parametrize("who", ["without a certificate", "with another authority's certificate", "without TLS"])
 def test_client_that_cannot_prove_itself_is_refused(cluster: Cluster, ours: Path, theirs: Path, who: str) -> None:
     """No call of such a client reaches the node."""
