@@ -22,7 +22,7 @@ from raftcache.gateway.namespace_service import NamespaceService
 from raftcache.gateway.op_service import OpService, op_id_of, op_message
 from raftcache.gateway.parsing import parse
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.api import Administration, ClusterInfo, ShardInfo
+from raftcache.node.admin_api import Administration, ClusterInfo, ShardInfo
 from raftcache.node.ops import Origin, Replicas
 
 SERVICE = "raftcache.admin.v1.AdminService"

@@ -5,7 +5,7 @@ from crc32c import crc32c
 from raftcache.admin.v1 import admin_pb2
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.operations.restore import SavedKey
-from raftcache.node.api import Administration
+from raftcache.node.admin_api import Administration
 from raftcache.node.restoration import Stage
 
 

@@ -5,7 +5,7 @@ import json
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
-from raftcache.node.api import Administration
+from raftcache.node.admin_api import Administration
 from raftcache.node.findings import Finding
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, Event, EventFilter
 from raftcache.telemetry.names import Level

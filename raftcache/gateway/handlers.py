@@ -13,7 +13,7 @@ from raftcache.gateway.errors import refusal_of
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.kv_service import PIPELINE, KvService
 from raftcache.gateway.watch import WATCH, WatchService
-from raftcache.node.api import Administration
+from raftcache.node.admin_api import Administration
 from raftcache.node.watches import Watches
 
 SERVICES: Final = (translation.SERVICE, admin_service.SERVICE)

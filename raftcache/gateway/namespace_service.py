@@ -5,7 +5,7 @@ from typing import Final
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest
 from raftcache.kv.namespaces import UNLIMITED, Eviction
-from raftcache.node.api import Administration, NamespaceInfo
+from raftcache.node.admin_api import Administration, NamespaceInfo
 from raftcache.node.namespace_list import NamespaceChange
 
 _EVICTIONS: Final = {

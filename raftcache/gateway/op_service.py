@@ -3,7 +3,7 @@
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
-from raftcache.node.api import Administration, Filed
+from raftcache.node.admin_api import Administration, Filed
 from raftcache.node.ops import Decommission, Drain, Goal, Label, Op, Origin, Roll, Undrain
 
 RELEASE_CHARACTERS_MAX = 64

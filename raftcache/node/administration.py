@@ -22,7 +22,7 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.kv.slots import slot_of
-from raftcache.node.api import ClusterInfo, Filed, Joined, ShardInfo
+from raftcache.node.admin_api import ClusterInfo, Filed, Joined, ShardInfo
 from raftcache.node.backup_administration import BackupAdministrator
 from raftcache.node.capacity import Space, check_capacity
 from raftcache.node.cluster_changes import Change, ReplicaChange
@@ -64,7 +64,7 @@ TRANSFER_TIMEOUT_NS = 3_000 * MS
 
 
 class Administrator:
-    """Implements `node.api.Administration` over a `Host`."""
+    """Implements `node.admin_api.Administration` over a `Host`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

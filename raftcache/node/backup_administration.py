@@ -40,7 +40,7 @@ REQUEST_TIMEOUT_NS: Final = 10_000 * MS
 
 
 class BackupAdministrator:
-    """Implements `node.api.BackupAdministration` over a `Host`."""
+    """Implements `node.admin_api.BackupAdministration` over a `Host`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

@@ -16,7 +16,7 @@ from raftcache.telemetry.journal import BYTES_MAX, newest
 
 
 class Diagnostician:
-    """Implements `node.api.Diagnosis` over a `Host`."""
+    """Implements `node.admin_api.Diagnosis` over a `Host`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

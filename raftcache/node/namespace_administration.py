@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ShardId
 from raftcache.kv.namespaces import Eviction, Namespace
-from raftcache.node.api import NamespaceInfo, ShareInfo
+from raftcache.node.admin_api import NamespaceInfo, ShareInfo
 from raftcache.node.directory import Directory
 from raftcache.node.host import Host
 from raftcache.node.kinds import KIND_NAMESPACES
@@ -28,7 +28,7 @@ SPREAD_TIMEOUT_NS: Final = 5_000 * MS
 
 
 class NamespaceAdministrator:
-    """Implements `node.api.NamespaceAdministration` over a `Host`."""
+    """Implements `node.admin_api.NamespaceAdministration` over a `Host`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

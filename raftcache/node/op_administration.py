@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
-from raftcache.node.api import ClusterInfo, Filed
+from raftcache.node.admin_api import ClusterInfo, Filed
 from raftcache.node.capacity import Space, check_capacity
 from raftcache.node.directory import Directory
 from raftcache.node.host import Host
@@ -16,7 +16,7 @@ from raftcache.node.rolls import roll_of, with_roll
 
 
 class OpAdministrator:
-    """Implements `node.api.OpAdministration` over a `Host`."""
+    """Implements `node.admin_api.OpAdministration` over a `Host`."""
 
     def __init__(self, host: Host, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
         self._host = host

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
-from raftcache.node.api import ClusterInfo, ShardInfo
+from raftcache.node.admin_api import ClusterInfo, ShardInfo
 from raftcache.node.directory import Directory, NodeState
 from raftcache.node.failure_domains import missing_labels, spread_findings
 from raftcache.node.findings import NOTICES, PROBLEMS, Finding

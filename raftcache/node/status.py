@@ -11,7 +11,7 @@ from typing import Any
 
 from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.node.api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.admin_api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.cluster_changes import ReplicaChange
 from raftcache.node.cluster_settings import settings_as_text
 from raftcache.node.directory import Directory, DirectoryShard

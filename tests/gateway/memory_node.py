@@ -17,18 +17,8 @@ from raftcache.kv.limits import KvLimits
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import Command, Failure, PutMany, Result
 from raftcache.kv.slots import SLOT_COUNT
-from raftcache.node.api import (
-    ClusterInfo,
-    Consistency,
-    Filed,
-    Joined,
-    NodeInfo,
-    ReplicaInfo,
-    Reply,
-    ReplySink,
-    Request,
-    ShardInfo,
-)
+from raftcache.node.admin_api import ClusterInfo, Filed, Joined, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.api import Consistency, Reply, ReplySink, Request
 from raftcache.node.directory import split_slots
 from raftcache.node.namespace_list import first_namespaces
 from raftcache.node.ops import Origin, Replicas

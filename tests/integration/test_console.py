@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import raftcache
-from raftcache.node.api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.admin_api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.findings import Finding
 from raftcache.server.console.documents import cluster_document
 from tests.support.browser import Browser, chromium

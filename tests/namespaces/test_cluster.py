@@ -14,8 +14,9 @@ from raftcache.kv.limits import KvLimits
 from raftcache.kv.namespaces import Eviction
 from raftcache.kv.operations import Put, PutMany
 from raftcache.kv.slots import slot_of
+from raftcache.node.admin_api import NamespaceInfo
 from raftcache.node.allotting import Allotting
-from raftcache.node.api import NamespaceInfo, ReplySink, Request
+from raftcache.node.api import ReplySink, Request
 from raftcache.node.kinds import KIND_NAMESPACES
 from raftcache.node.namespace_list import NAMESPACES_MAX, NamespaceChange, first_namespaces
 from raftcache.v1 import kv_pb2, lease_pb2

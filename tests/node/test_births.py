@@ -8,7 +8,7 @@ import pytest
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import ClusterId, NodeId, ShardId, Slot
 from raftcache.kv.operations import SetOwnership, WriteResult
-from raftcache.node.api import ClusterInfo
+from raftcache.node.admin_api import ClusterInfo
 from raftcache.node.births import next_step, with_new_shard
 from raftcache.node.cluster_changes import ShardBirth
 from raftcache.node.directory import Directory, DirectoryNode, first_directory

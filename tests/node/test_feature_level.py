@@ -16,7 +16,7 @@ from raftcache.kv.operations import (
     WriteResult,
 )
 from raftcache.kv.operations.operation import TAGS
-from raftcache.node.api import ClusterInfo, NodeInfo
+from raftcache.node.admin_api import ClusterInfo, NodeInfo
 from raftcache.node.directory import Directory, DirectoryNode, first_directory, with_feature_level
 from raftcache.node.kinds import KIND_REQUIRE_LEVEL
 from raftcache.node.questions import Questions

@@ -7,8 +7,8 @@ clusters are strings: JavaScript rounds numbers beyond 53 bits. Each function ra
 from typing import Any
 
 from raftcache.ids import in_realm
+from raftcache.node.admin_api import ClusterInfo, NodeInfo, ShardInfo
 from raftcache.node.administration import Administrator
-from raftcache.node.api import ClusterInfo, NodeInfo, ShardInfo
 from raftcache.node.findings import Finding
 from raftcache.node.host import Host
 from raftcache.node.ops import Op
