@@ -245,7 +245,11 @@ def damage_cut_silently(patch: Patches) -> None:
     patch.set(Wal, "floor", lambda self, replica: None)
 
 
-@_bug("a flipped bit in the newest batch is taken for a torn tail", "release 0.3.0", "minority")
+@_bug(
+    "a flipped bit in the newest batch is taken for a torn tail",
+    "release 0.3.0; tests/simulation/test_damage.py",
+    "tests",
+)
 def last_batch_taken_for_torn(patch: Patches) -> None:
     patch.set(wal_recovery, "is_damaged_batch", lambda content, offset: False)
 
