@@ -1,7 +1,7 @@
 """The connections of `Client` to one endpoint.
 
     idle ──lend──► lent       one caller writes and reads the socket in its own thread, without a lock
-      └──submit──► shared     many calls and streams; a background thread reads the socket until the last one has ended
+      └──submit──► shared     many calls and streams; a background thread serves the socket until the last one has ended
 
 A call normally borrows an idle connection. It shares one if `LENT_MAX` are lent or none is idle, and a stream always does. So the pool
 is bounded, and yet no call waits behind calls that take long, such as those of threads that wait for a lock.
@@ -76,6 +76,8 @@ class Pool:
         self._lent: set[BlockingConnection] = set()
         self._shared: dict[BlockingConnection, socket.socket] = {}
         """Each with a socket that wakes its thread when a byte is written to it."""
+        self._woken: set[BlockingConnection] = set()
+        """The shared connections whose threads have been woken, and have not run since."""
         self._waiting: deque[Exchange] = deque()
         """Calls for which no connection has room; some may be over."""
         self._history = redial.DialHistory()
@@ -127,7 +129,7 @@ class Pool:
             self._dispatch()
 
     def change(self, call: Exchange, change: Callable[[], None]) -> None:
-        """Runs `change`, which modifies a submitted call, under the lock, and writes the frames that result."""
+        """Runs `change`, which modifies a submitted call, under the lock, and has the resulting frames written."""
         with self.lock:
             connection = call.connection
             if isinstance(connection, BlockingConnection) and connection in self._shared:
@@ -168,18 +170,19 @@ class Pool:
             self._fail_waiting(redial.UNRESPONSIVE, hurried_only=True)
 
     def _on_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Changes a shared connection from a thread other than its own."""
+        """Changes a shared connection, and has its thread write the frames: calls of many threads then leave in one write."""
         try:
             change()
-            connection.write()
         except BaseException:
             # A signal handler has raised, perhaps in the middle of a frame.
             connection.close("a thread was interrupted while it used the connection")
             raise
         finally:
-            if connection.unsent or not connection.http2.streams:
-                with suppress(OSError):  # It has been woken already.
+            sender = connection.http2.sender
+            if connection not in self._woken and (sender.out or sender.unsent or not connection.http2.streams):
+                with suppress(OSError):  # The socket is full of such bytes.
                     self._shared[connection].send(b"\0")
+                self._woken.add(connection)
 
     def _share_idle(self) -> BlockingConnection | None:
         """Turns an idle connection into a shared one, and starts its thread. None if there is no such connection."""
@@ -214,6 +217,7 @@ class Pool:
                     if self._waiting:
                         self._dispatch()
                     connection.write()
+                    self._woken.discard(connection)
                     # While no connection can be lent, the next call will soon need this one.
                     wanted = len(self._lent) >= LENT_MAX and connection.http2.room > 0
                     if not (connection.http2.streams or wanted):
@@ -235,6 +239,7 @@ class Pool:
 
     def _unshare(self, connection: BlockingConnection, woken: socket.socket) -> None:
         woken.close()
+        self._woken.discard(connection)
         if (wake := self._shared.pop(connection, None)) is not None:
             wake.close()
 
