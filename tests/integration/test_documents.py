@@ -126,7 +126,11 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_works_as_it_is_written(page: str, reader: Reader) -> None:
     """Every command succeeds, and every program prints what its comments say."""
-    for language, blocks in groupby(BLOCK.findall((TOP / page).read_text()), key=lambda block: block[0]):
+    text = (TOP / page).read_text()
+    if page == "README.md":
+        # A newcomer also types the commands that stand in its sentences.
+        text = re.sub(r"(?<!`)`(raftcache [^`\n]+)`", r"\n```sh\n\1\n```\n", text)
+    for language, blocks in groupby(BLOCK.findall(text), key=lambda block: block[0]):
         code = "\n".join(block for _, block in blocks)
         said = reader.type(language, code)
         if language != "sh":
