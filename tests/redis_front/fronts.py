@@ -23,6 +23,7 @@ from tests.node.nodes import Node, Nodes
 
 Words = str | Sequence[bytes]
 PATIENT = RedisSettings(deadline_ms=20_000)
+LIMITS = KvLimits(), GatewaySettings()
 
 
 def packed(*commands: Words) -> bytes:
@@ -88,7 +89,15 @@ class Wire:
 class Fronts:
     """See the module."""
 
-    def __init__(self, count: int = 3, *, shards: int = 1, settings: RedisSettings = PATIENT) -> None:
+    def __init__(
+        self,
+        count: int = 3,
+        *,
+        shards: int = 1,
+        settings: RedisSettings = PATIENT,
+        limits: tuple[KvLimits, GatewaySettings] = LIMITS,
+    ) -> None:
+        self.limits = limits
         self.nodes = Nodes(count, init=False)
         self.settings = settings
         self.fronts: dict[Node, RedisFront] = {}
@@ -114,7 +123,7 @@ class Fronts:
         def on_bug(error: Exception) -> None:
             raise error
 
-        gateway = Gateway(host, routes_of(host, ""), node.clock, KvLimits(), GatewaySettings())
+        gateway = Gateway(host, routes_of(host, ""), node.clock, *self.limits)
         clients = Clients(
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )

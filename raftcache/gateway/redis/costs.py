@@ -14,7 +14,7 @@ from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.replies import encode, encoded_bytes
 
-JOB_KEYS_MAX: Final = 10_000
+JOB_KEYS_MAX: Final = 5_000
 """The different keys that one job may read, and that it may change. Every replica applies the job's commit in one step."""
 JOB_ARGUMENTS_MAX: Final = 100_000
 """The arguments of all commands of one job. A job is encoded and decoded in one step."""

@@ -87,6 +87,7 @@ class RedisFront:
             cpu_ms=settings.script_cpu_ms,
             memory_bytes=settings.script_memory_bytes,
             message_bytes_max=gateway.settings.batch_reply_bytes_max,
+            turn_ns=settings.turn_ns,
         )
         self.commands: list[Command] = [
             *strings.COMMANDS,

@@ -24,6 +24,7 @@ from raftcache.edge.handlers import BUG
 from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
 from raftcache.gateway.redis.lua.child import Child
 from raftcache.gateway.redis.replies import Encoded
+from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
 """The loop's lag is to stay below 5 ms."""
@@ -58,9 +59,11 @@ class Interpreter:
         cpu_ms: int,
         memory_bytes: int,
         message_bytes_max: int,
+        turn_ns: int = SLICE_NS,
     ) -> None:
-        """`schedule` asks for a call of `turn`. `message_bytes_max` limits what a script passes to a command or returns."""
+        """`schedule` asks for a call of `turn`, and `turn_ns` is its time budget. `message_bytes_max` limits what a script passes to a command or returns."""
         self._clock = clock
+        self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))
         self._schedule = schedule
         self._on_bug = on_bug
         self._cpu_ms = cpu_ms
@@ -81,11 +84,11 @@ class Interpreter:
         """Goes on with the scripts for one slice."""
         if not self._scripts:
             return
-        ends_ns = self._clock.monotonic_ns() + SLICE_NS
-        while self._scripts and (now_ns := self._clock.monotonic_ns()) < ends_ns:
+        self._budget.restart()
+        while self._scripts:
             sender, scripts = next(iter(self._scripts.items()))
             try:
-                outcome = self._step(scripts[0], now_ns)
+                outcome = self._step(scripts[0], self._clock.monotonic_ns())
             except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
                 process, self._child = self._child, None
                 outcome = self._explain(error, 0 if process is None else process.end())
@@ -97,6 +100,8 @@ class Interpreter:
                 else:
                     del self._scripts[sender]
                 script.done(outcome)
+            if self._budget.spent():
+                break
         if self._scripts:
             self._schedule()
 

@@ -8,10 +8,13 @@ from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.databases import DATABASES
 from raftcache.gateway.redis.info import REDIS_VERSION
 from raftcache.gateway.redis.pacing import Steps
-from raftcache.gateway.redis.patterns import PATTERN_BYTES_MAX, Pattern
+from raftcache.gateway.redis.patterns import Pattern
 from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text, verbatim
 from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
+
+SETTING_PATTERN_BYTES_MAX: Final = 128
+"""CONFIG GET cuts longer patterns: several times the longest name of a setting."""
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -194,7 +197,7 @@ def _config_get(client: Client, arguments: list[bytes]) -> object:
 def _matching(settings: dict[str, str], globs: list[bytes]) -> Steps:
     found: set[str] = set()
     for glob in globs:
-        pattern = Pattern(glob[:PATTERN_BYTES_MAX].lower())
+        pattern = Pattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
         found.update([name for name in settings if pattern.matches(name.encode())])
         yield
     return {name.encode(): value.encode() for name, value in settings.items() if name in found}

@@ -21,7 +21,7 @@ NAME_BYTES_MAX: Final = 1024
 
 
 def _check_names(names: list[bytes]) -> None:
-    if any(len(name) > NAME_BYTES_MAX for name in names):
+    if max(map(len, names), default=0) > NAME_BYTES_MAX:
         raise refusal(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
 
 

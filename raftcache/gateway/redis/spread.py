@@ -102,8 +102,8 @@ class SlotSizes:
 
 def check_split(call: Call, limits: KvLimits) -> Steps:
     """Raises: `BatchTooLarge` if a write to several slots, such as an MSET, is too large for one of them."""
-    size_max = 2 * bytes_of(call.arguments) + REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
-    if len(call.keys) > AT_ONCE_MAX or size_max > limits.transaction_bytes_max:
+    overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
+    if len(call.keys) > AT_ONCE_MAX or 2 * bytes_of(call.arguments) + overhead > limits.transaction_bytes_max:
         sizes = SlotSizes()
         yield from sizes.add(call)
         if len(sizes.slots()) > 1:
@@ -204,19 +204,22 @@ class Spread:
         at = 0
         for call in self._calls:
             count = 1 if call.command.split is None else len(call.keys)
-            self.replies.append(_merge(call.command, self._pieces[at : at + count]))
+            pieces, errors = self._pieces[at : at + count], []
             at += count
-            yield
+            for piece in pieces:
+                if is_error(piece):
+                    errors.append(piece)
+                yield
+            self.replies.append(_merge(call.command, pieces, errors))
         self._pieces = []
         self._hold(-self._held_bytes)
         self._done(self)
         return None
 
 
-def _merge(command: Command, pieces: list[bytes]) -> bytes:
+def _merge(command: Command, pieces: list[bytes], errors: list[bytes]) -> bytes:
     if command.split is None:
         return pieces[0]
-    errors = [piece for piece in pieces if is_error(piece)]
     if not errors:
         return command.split.merge(pieces)
     if command.writes and len(errors) < len(pieces):
@@ -224,4 +227,4 @@ def _merge(command: Command, pieces: list[bytes]) -> bytes:
         return encode(
             OutcomeUnknown(f"it is done for all but {len(errors)} of {len(pieces)} keys, which got: {first}"), 2
         )
-    return next((error for error in errors if error.startswith(b"-UNCERTAIN")), errors[0])
+    return next((error for error in dict.fromkeys(errors) if error.startswith(b"-UNCERTAIN")), errors[0])
