@@ -1,0 +1,233 @@
+"""No Redis command does much work in one step of the event loop, or takes much memory.
+
+Work is counted in function calls, and memory by `tracemalloc`. The node's clock advances by a nanosecond with each call and each return,
+so its time budgets are budgets of calls. All limits are divided by `SCALE`, and so are the two bounds.
+"""
+
+import sys
+import tracemalloc
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import pytest
+
+from raftcache.edge.clients import ClientPort
+from raftcache.gateway.gateway import GatewaySettings
+from raftcache.gateway.redis import costs, parser, pubsub, table
+from raftcache.kv.limits import KvLimits
+from tests.costs.redis_commands import (
+    END,
+    PACED,
+    TEMPLATES,
+    Load,
+    Sizes,
+    combined_loads,
+    command_of,
+    encoded,
+    encoded_for_listener,
+    loads_of,
+)
+from tests.redis_front.fronts import PATIENT, Fronts, Wire
+
+SCALE = 128
+CALLS_MAX = 1_200_000 // SCALE
+"""In one step. The longest one commits a job with the most keys; `benchmarks/request_costs.py` measures its CPU time."""
+TURN_NS = 2_000
+MEMORY_BYTES_MAX = (512 << 20) // SCALE
+
+SCALED = {
+    "ARGUMENTS_MAX": 200_001 // SCALE,
+    "STEP_ARGUMENTS_MAX": 10_000 // SCALE,
+    "JOB_KEYS_MAX": 5_000 // SCALE,
+    "JOB_ARGUMENTS_MAX": 100_000 // SCALE,
+    "ARGUMENT_BYTES_MAX": (20 << 20) // SCALE,
+    "COMMAND_BYTES_MAX": (64 << 20) // SCALE,
+    "QUEUED_BYTES_MAX": (64 << 20) // SCALE,
+    "COPIED_BYTES_MAX": (1 << 30) // SCALE,
+    "BACKLOG_BYTES_MAX": (32 << 20) // SCALE,
+    # The sizes of batches.
+    "STEP_ARGUMENTS": 16,
+    "AT_ONCE_MAX": 8,
+    "IN_FLIGHT_MAX": 16,
+    "READS_AT_ONCE_MAX": 8,
+    "PAGE_KEYS_MAX": 16,
+    "EXTEND_KEYS": 16,
+}
+"""Constants of the modules in `PATCHED`, by name."""
+PATCHED = ("raftcache.gateway.redis.", "raftcache.kv.slot_order", "raftcache.kv.operations.census")
+SIZES = Sizes(
+    arguments=SCALED["ARGUMENTS_MAX"],
+    step_arguments=SCALED["STEP_ARGUMENTS_MAX"],
+    job_keys=SCALED["JOB_KEYS_MAX"],
+    job_arguments=SCALED["JOB_ARGUMENTS_MAX"],
+    name_bytes=48,
+    value_bytes=(1 << 20) // SCALE,
+    job_bytes=(4 << 20) // SCALE,
+    argument_bytes=SCALED["ARGUMENT_BYTES_MAX"],
+    command_bytes=SCALED["COMMAND_BYTES_MAX"],
+    repeats=10,
+)
+LIMITS = (
+    KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.job_bytes),
+    GatewaySettings(batch_reply_bytes_max=(32 << 20) // SCALE, unfinished_bytes_max=(256 << 20) // SCALE),
+)
+
+
+class Reader(Wire):
+    """A client that keeps only the last bytes of its replies."""
+
+    def write(self, data: bytes) -> None:
+        self.received[:] = (self.received + data[-100:])[-100:]
+
+    def is_done(self) -> bool:
+        return self.closed or END in self.received
+
+
+@dataclass
+class Cost:
+    """The most calls in one step, and the most memory at one time."""
+
+    calls: int = 0
+    memory_bytes: int = 0
+
+
+@pytest.fixture(scope="module")
+def scaled() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        modules = [module for name, module in sys.modules.items() if name.startswith(PATCHED)]
+        for name, value in SCALED.items():
+            users = [module for module in modules if hasattr(module, name)]
+            assert users, f"no module has {name}"
+            for module in users:
+                patch.setattr(module, name, value)
+        yield
+
+
+def one_node(turn_ns: int) -> Fronts:
+    fronts = Fronts(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
+    fronts.fronts[fronts.nodes[1]].topology.advertise("127.0.0.1:7404")
+    return fronts
+
+
+@pytest.fixture(scope="module")
+def fronts(scaled: None) -> Fronts:
+    return one_node(TURN_NS)
+
+
+def send(fronts: Fronts, data: bytes, *, cluster_port: bool = False) -> Reader:
+    front = fronts.fronts[fronts.nodes[1]]
+    connect = front.connect_cluster if cluster_port else front.connect
+    reader = Reader(fronts, connect(ClientPort(front.clients, connect)))
+    reader.connection.data_received(data)
+    return reader
+
+
+def cost_of(fronts: Fronts, load: Load) -> Cost:
+    """Runs a load to its end, and checks that the node gives back all that it has counted for it."""
+    others = [send(fronts, encoded(load.before))]
+    fronts.until(others[0].is_done)
+    others += [send(fronts, encoded_for_listener(commands)) for commands in load.listeners]
+    fronts.until(lambda: all(each.is_done() for each in others))
+    scheduler, clock, cost = fronts.nodes[1].scheduler, fronts.nodes[1].clock, Cost()
+    plain_step = scheduler.step
+
+    def count(frame: object, event: str, argument: object) -> None:
+        clock._monotonic_ns += 1  # `advance_ns` would make the test twice as slow.
+
+    def step() -> bool:
+        began_ns = clock.monotonic_ns()
+        sys.setprofile(count)
+        try:
+            return plain_step()
+        finally:
+            sys.setprofile(None)
+            cost.calls = max(cost.calls, (clock.monotonic_ns() - began_ns) // 2)
+
+    reader = send(fronts, load.encoded(), cluster_port=load.cluster_port)
+    scheduler.step = step
+    tracemalloc.start()
+    try:
+        fronts.until(reader.is_done)
+        for each in [reader, *others]:
+            each.close()
+        fronts.nodes.run()
+        cost.memory_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+        del scheduler.step
+    front = fronts.fronts[fronts.nodes[1]]
+    assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes), load.name
+    return cost
+
+
+def too_costly(fronts: Fronts, loads: Iterator[Load]) -> dict[str, Cost]:
+    costs = {load.name: cost_of(fronts, load) for load in loads}
+    assert costs
+    return {
+        name: cost for name, cost in costs.items() if cost.calls > CALLS_MAX or cost.memory_bytes > MEMORY_BYTES_MAX
+    }
+
+
+def test_every_command_has_a_template() -> None:
+    """A new command or subcommand fails here until `TEMPLATES` has its worst arguments."""
+    commands = next(iter(Fronts(1).fronts.values())).commands
+    assert {command.name for command in commands} == TEMPLATES.keys()
+    assert {command.name for command in commands if command.paced} == PACED
+
+
+def test_the_full_sizes_are_the_real_limits() -> None:
+    """A limit that is raised must be raised in the loads too."""
+    limits = KvLimits()
+    assert Sizes() == Sizes(
+        parser.ARGUMENTS_MAX,
+        table.STEP_ARGUMENTS_MAX,
+        costs.JOB_KEYS_MAX,
+        costs.JOB_ARGUMENTS_MAX,
+        limits.key_bytes_max,
+        pubsub.NAME_BYTES_MAX,
+        limits.value_bytes_max,
+        limits.transaction_bytes_max,
+        parser.ARGUMENT_BYTES_MAX,
+        parser.COMMAND_BYTES_MAX,
+    )
+
+
+def test_every_template_is_a_valid_command() -> None:
+    """A load that is refused for its syntax would cost nothing, and prove nothing."""
+    fronts, small = Fronts(1), replace(SIZES, value_bytes=1)
+    replies = {name: fronts.connect(fronts.nodes[1]).call(command_of(name, small, "largest", 0)) for name in TEMPLATES}
+    malformed = ("wrong number", "syntax error", "Syntax error", "unknown", "Unsupported", "Invalid", "invalid cursor")
+    assert {} == {
+        name: reply for name, reply in replies.items() if isinstance(reply, str) and any(map(reply.count, malformed))
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_a_command_is_done_in_short_steps_and_little_memory(fronts: Fronts, name: str) -> None:
+    """It gets its worst arguments: alone, pipelined, in MULTI and in a script."""
+    assert {} == too_costly(fronts, loads_of(name, SIZES))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_commands_together_are_done_in_short_steps_and_little_memory(fronts: Fronts) -> None:
+    """Their cost is a product, such as that of patterns and events."""
+    assert {} == too_costly(fronts, combined_loads(SIZES))
+
+
+@pytest.mark.interpreted
+@pytest.mark.usefixtures("scaled")
+def test_a_node_that_never_pauses_is_found() -> None:
+    """This is the canary for the count of calls: the time budget is too long to be spent."""
+    load = Load("mget", [command_of("mget", SIZES, "repeated", SIZES.arguments)])
+    assert cost_of(one_node(turn_ns=10**9), load).calls > CALLS_MAX
+
+
+@pytest.mark.interpreted
+def test_a_reply_that_is_not_metered_is_found(fronts: Fronts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is the canary for the memory: no limit sees the size of a reply."""
+    monkeypatch.setattr(costs, "encoded_bytes", lambda _: 0)
+    load = next(load for load in loads_of("mget", SIZES) if load.name == "mget: the same argument in a script")
+    assert cost_of(fronts, load).memory_bytes > MEMORY_BYTES_MAX
