@@ -1,8 +1,8 @@
 """What the costliest requests cost a node: the longest stall of its event loop, and its peak memory.
 
 The loads are those of `tests/costs`, at the full size that the limits allow. A stall is the CPU time of one turn of the event loop, so
-other programs on the machine add little to it. `python -m benchmarks.request_costs WORD ...` runs the RPCs and paths whose names
-contain one of the words.
+other programs on the machine add little to it. `python -m benchmarks.request_costs WORD ...` runs the RPCs, paths and Redis commands
+whose names contain one of the words. The names of the latter are like `redis mget:`, and `redis combined:`.
 """
 
 import sys
@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from benchmarks import redis_costs
 from raftcache.clock import NS_PER_SECOND
 from tests.costs import rpcs
-from tests.costs.measuring import bugs_of, cost_of, metered_cluster
+from tests.costs.measuring import Cost, bugs_of, cost_of, metered_cluster
 from tests.costs.rpcs import Caller, Load, Sizes
 
 QUICK = Sizes(calls=100, large_keys=40, watchers=2_000)
@@ -38,20 +39,28 @@ def measure(
     Raises: `RuntimeError` if a load misses its aim, or the node logs a bug.
     """
     costs: dict[str, RequestCost] = {}
+
+    def is_wanted(name: str) -> bool:
+        return any(word in name for word in only)
+
+    def note(name: str, cost: Cost, answers: str) -> None:
+        costs[name] = RequestCost(cost.cpu_ns / NS_PER_SECOND, cost.memory_bytes)
+        say(f"  {name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {answers}")
+
     with metered_cluster(root, counts_calls=False, settings={"front.kind": front}) as cluster:
         caller = Caller(cluster.nodes[0], sizes)
         with caller.channel:
             caller.fill()
-            for load in _loads(caller, lambda name: any(word in name for word in only)):
+            for load in _loads(caller, is_wanted):
                 statuses: Counter[str] = Counter()
                 cost = cost_of(cluster, lambda: statuses.update(load.send()))  # noqa: B023 - called at once
-                costs[load.name] = RequestCost(cost.cpu_ns / NS_PER_SECOND, cost.memory_bytes)
-                answers = ", ".join(f"{count} {status}" for status, count in statuses.most_common())
-                say(f"  {load.name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {answers}")
+                note(load.name, cost, ", ".join(f"{count} {status}" for status, count in statuses.most_common()))
                 if load.expected and load.expected not in statuses:
                     raise RuntimeError(f"no answer to the load {load.name!r} had the status {load.expected}")
         if bugs := bugs_of(cluster.nodes[0]):
             raise RuntimeError(f"the node has logged bugs: {bugs}")
+    for name, cost, ending in redis_costs.measure(root / "redis", is_wanted, quick=sizes == QUICK):
+        note(name, cost, ending)
     return costs
 
 
