@@ -365,11 +365,12 @@ def test_python_in_documents_parses_and_uses_names_that_exist(path: Path) -> Non
 
 
 def test_readme_is_for_somebody_who_has_a_minute() -> None:
-    """It is short, and its first commands get a fresh machine to a running cluster."""
+    """It is short, it opens with the two commands that show that it works, and the next ones start a cluster."""
     assert len((TOP / "README.md").read_text().splitlines()) < 120
-    first = blocks(TOP / "README.md", "sh")[0]
-    assert first.startswith("sudo apt install make python3-venv && make setup")
-    assert "raftcache dev" in first
+    (_, opening), (_, start), *_ = FENCE.findall((TOP / "README.md").read_text())
+    assert ["make demo", "make test"] == [line.partition("#")[0].strip() for line in opening.splitlines()]
+    assert start.startswith("make setup")
+    assert "raftcache dev" in start
 
 
 def test_changelog_says_how_to_find_the_release() -> None:

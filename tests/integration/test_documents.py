@@ -81,7 +81,7 @@ class Reader:
         """Runs a block; returns what it says. Fails the test if it fails."""
         code = re.sub(r"\b74(\d\d)\b", lambda found: str(self._base + int(found[1])), code)
         if language == "sh":
-            code = re.sub(r"^sudo .*$", "", code, flags=re.MULTILINE)
+            code = re.sub(r"^(sudo|make setup) .*$", "", code, flags=re.MULTILINE)
             code = re.sub(r"raftcache dev --detach", f"raftcache dev --detach --base-port {self._base}", code)
             return self._run("bash", "-c", PATIENT + code)
         if language == "js":
