@@ -206,7 +206,9 @@ class Accepted:
         """Housekeeping rounds without a handshake; bytes that trickle in do not prolong it."""
         self._bytes_sent = 0
         """At the last round, to tell a slow reader from one that does not read at all."""
-        self.connection = Connection(self, self._outbox, Traffic(), idle_timeout_ms=settings.idle_timeout_ms)
+        self.connection = Connection(
+            self, self._outbox, Traffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
+        )
 
     # --- Called by the connection -----------------------------------------------------------------------------------------
 

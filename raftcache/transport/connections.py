@@ -8,6 +8,7 @@ Rules of this file:
   must find a short queue before it, in this process and in the kernel (`TCP_NOTSENT_LOWAT`);
 - a peer is dead after a number of silent housekeeping rounds. Rounds are counted, not seconds: a stall of this node's event
   loop is one round, so it declares nobody else dead;
+- frames are handled within a time budget that all connections share. While frames wait for a later turn, nothing more is read;
 - `closed` reaches the owner exactly once, whatever ends the connection.
 """
 
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 from typing import Protocol, cast
 
 from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
+from raftcache.time_budget import SharedBudget
 from raftcache.transport.frames import HELLO_FRAME_BYTES_MAX, FrameParser, FrameType, encode_frame
 from raftcache.transport.outbox import Outbox
 from raftcache.transport.tls import check_peer_certificate
@@ -58,7 +60,9 @@ class Owner(Protocol):
 class Connection(asyncio.Protocol):
     """See the module. One instance per socket."""
 
-    def __init__(self, owner: Owner, outbox: Outbox, traffic: Traffic, *, idle_timeout_ms: int) -> None:
+    def __init__(
+        self, owner: Owner, outbox: Outbox, traffic: Traffic, budget: SharedBudget, *, idle_timeout_ms: int
+    ) -> None:
         self.outbox = outbox
         self.traffic = traffic
         self.parser = FrameParser(HELLO_FRAME_BYTES_MAX)
@@ -71,6 +75,9 @@ class Connection(asyncio.Protocol):
         self.silent_rounds = 0
         """Housekeeping rounds since the peer last sent a byte. Reset here, counted by the owner."""
         self._owner = owner
+        self._budget = budget
+        self._deferred = False
+        """Frames wait for a later turn."""
         self._idle_timeout_ms = idle_timeout_ms
         self._transport: asyncio.Transport | None = None
         self.paused = False
@@ -99,16 +106,31 @@ class Connection(asyncio.Protocol):
         if self.ended:
             return
         self.silent_rounds = 0
-        parser = self.parser
         self.traffic.bytes_received += len(data)
-        parser.receive(data)
+        self.parser.receive(data)
+        if not self._deferred:
+            self._handle_frames()
+
+    def _handle_frames(self) -> None:
+        parser = self.parser
         try:
-            while (frame := parser.next_frame()) is not None:
-                self._owner.on_frame(self, *frame)
-                if self.ended:
+            while not (self.ended or parser.starved):
+                if self._budget.spent() and self._transport is not None:
+                    self._deferred = True
+                    self._transport.pause_reading()
+                    self._budget.defer(self._handle_deferred)
                     return
+                frame = parser.next_frame()
+                if frame is not None:
+                    self._owner.on_frame(self, *frame)
         except (ProtocolError, UnsupportedVersion) as error:
             self.abort(error)
+
+    def _handle_deferred(self) -> None:
+        self._deferred, self.silent_rounds = False, 0
+        self._handle_frames()
+        if self._transport is not None and not (self.ended or self._deferred or self._reading_paused):
+            self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.ended = True
@@ -172,7 +194,8 @@ class Connection(asyncio.Protocol):
     def resume_reading(self) -> None:
         if self._reading_paused and self._transport is not None and not self.ended:
             self._reading_paused = False
-            self._transport.resume_reading()
+            if not self._deferred:
+                self._transport.resume_reading()
 
     @property
     def reading_paused(self) -> bool:

@@ -129,6 +129,11 @@ class FrameParser:
         self._chunks.append(data)
         self._available += len(data)
 
+    @property
+    def starved(self) -> bool:
+        """Whether more bytes must arrive before `next_frame` can return a frame."""
+        return self._available < self._need
+
     def next_frame(self) -> tuple[FrameType, memoryview] | None:
         """The next complete frame, or None if more bytes are needed.
 

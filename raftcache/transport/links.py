@@ -273,7 +273,9 @@ class Link:
         """One attempt. Whatever becomes of it, the state says so afterwards."""
         local = self._local
         loop = asyncio.get_running_loop()
-        connection = Connection(self, self.outbox, self.traffic, idle_timeout_ms=local.settings.idle_timeout_ms)
+        connection = Connection(
+            self, self.outbox, self.traffic, local.budget, idle_timeout_ms=local.settings.idle_timeout_ms
+        )
         greeted = self._greeted = loop.create_future()
         try:
             async with asyncio.timeout(local.settings.dial_timeout_ms / 1000):

@@ -17,6 +17,7 @@ from raftcache.errors import IdentityMismatch, RaftCacheError
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
 from raftcache.raft.messages import Message
+from raftcache.time_budget import SharedBudget
 from raftcache.transport.connections import Traffic
 from raftcache.transport.handshake import (
     NEVER,
@@ -180,6 +181,10 @@ def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarn
     return Identity(in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST)
 
 
+def _call_soon(function: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_soon(function)
+
+
 @dataclass(slots=True)
 class LocalNode:
     """See the module."""
@@ -217,7 +222,12 @@ class LocalNode:
     traffic: dict[NodeId, Traffic] = field(default_factory=dict)
     dirty: list[Flushable] = field(default_factory=list)
     """Who has something to write. Emptied by `flush`."""
+    budget: SharedBudget = field(init=False)
+    """The time of one turn of the event loop for the frames of all connections."""
     _flush_scheduled: bool = False
+
+    def __post_init__(self) -> None:
+        self.budget = SharedBudget(self.clock, _call_soon)
 
     def traffic_of(self, node: NodeId) -> Traffic:
         return self.traffic.setdefault(node, Traffic())

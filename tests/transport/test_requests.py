@@ -15,10 +15,13 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import NodeId, ShardId
+from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget
 from raftcache.transport import accepted, calls
 from raftcache.transport.accepted import SMALL_ANSWER_BYTES
 from raftcache.transport.calls import CALL_OVERHEAD_BYTES, Status, decode_request, encode_goodbye, encode_response
 from raftcache.transport.frames import FrameType
+from raftcache.transport.local_node import Respond
+from tests.simulation.clock import ManualClock
 from tests.transport.network import (
     FAST,
     KIND_ECHO,
@@ -55,6 +58,29 @@ async def test_requests_are_answered_each_by_its_own_answer() -> None:
             two.unanswered[number](b"re %d" % number)
         await one.until(lambda: len(answers) == 20)
         assert answers == {number: b"re %d" % number for number in range(20)}
+
+
+async def test_burst_of_requests_is_handled_over_several_turns() -> None:
+    """Once the turn's time is spent, the other frames wait; they keep their order, and the connection is read again afterwards."""
+    async with rig() as net:
+        one, two = await net.pair()
+        loop, clock, turns = asyncio.get_running_loop(), ManualClock(), []
+        for connection in two.network._listener.connections:
+            connection._budget = SharedBudget(clock, loop.call_soon)
+        handle = two.on_request
+
+        def handle_slowly(from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
+            clock.advance_ns(TURN_BUDGET_NS)
+            loop.call_soon(lambda: turns.append(len(two.requests)))
+            handle(from_node, kind, payload, respond)
+
+        two.on_request = handle_slowly  # type: ignore[method-assign]
+        for number in range(20):
+            one.network.request(TWO, KIND_ECHO, b"%d" % number, lambda _: None, soon_ns())
+        await two.until(lambda: len(two.requests) == 20)
+        assert b"answer to last" == await one.ask(2, b"last")
+        assert [b"%d" % number for number in range(20)] == [payload for _, _, payload in two.requests[:20]]
+        assert turns[0] <= 2
 
 
 async def test_request_to_an_unreachable_node_is_definite() -> None:
