@@ -10,6 +10,8 @@ from raftcache.edge.handlers import AwaitedMethod, Call, Refusal, StreamService,
 from raftcache.wire.grpc_wire import INVALID_ARGUMENT, NOT_FOUND
 
 SERVICE: Final = "grpc.health.v1.Health"
+REQUEST_BYTES_MAX: Final = 512
+"""A request holds the name of a service, which a refusal repeats and a watcher keeps."""
 LIVENESS: Final = "liveness"
 READINESS: Final = "readiness"
 """Names that can be asked for, beside "" and the services' own."""
@@ -137,6 +139,8 @@ def _status_of(serving: bool) -> int:
 
 
 def _name_in(message: bytes) -> str | None:
+    if len(message) > REQUEST_BYTES_MAX:
+        return None
     try:
         name: str = health_pb2.HealthCheckRequest.FromString(message).service
     except DecodeError:

@@ -261,7 +261,7 @@ class Http2Connection(asyncio.Protocol):
             self.http2.sender.send_headers(stream, ((b":status", head.http_status),), end=True)
             return
         if route is None:
-            refusal = refusal or Refusal(grpc_wire.UNIMPLEMENTED, f"there is no method {head.method}")
+            refusal = refusal or Refusal(grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}")
         elif route.streamed is not None:
             refusal = refusal or self._stream_refusal()
         call: Http2Call

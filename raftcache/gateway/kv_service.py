@@ -24,7 +24,7 @@ from raftcache.gateway.pipeline import Pipeline
 from raftcache.gateway.plain_requests import plain_key, plain_put, split_namespace
 from raftcache.gateway.puts import Part, put_batch
 from raftcache.gateway.ranges import RoundsCall, delete_range, random_key
-from raftcache.gateway.replies import REPLY_BYTES_DEFAULT, fitted, reply_bytes_max
+from raftcache.gateway.replies import reply_bytes_max, transaction_reply
 from raftcache.gateway.routes import RoutingTable
 from raftcache.gateway.scan import ScanCall, client_shard
 from raftcache.gateway.translation import (
@@ -138,14 +138,13 @@ class _Attachment:
                 self._sink.deliver(answers)
                 answers = []
             failure = failure_of(reply)
-            if failure is None:
-                data = encode_reply(operation, reply, hints)
-                if len(data) > REPLY_BYTES_DEFAULT and type(operation) is Transaction:
-                    # A single value passes whatever its size: whoever stores such values has clients that receive them.
-                    data = fitted(kv_pb2.TransactionResponse.FromString(data), reply_bytes_max(call.peer))
-                answers.append((call, data))
-            else:
+            if failure is not None:
                 answers.append((call, refusal_of(failure, reply.shard)))
+            elif type(operation) is Transaction:
+                answers.append((call, transaction_reply(operation, reply, hints, call.peer)))
+            else:
+                # A single value passes whatever its size: whoever stores such values has clients that receive them.
+                answers.append((call, encode_reply(operation, reply, hints)))
         if again:
             self._gateway.node.submit(again, self)
         if answers:

@@ -10,6 +10,10 @@ from typing import Final
 from raftcache.edge.handlers import Peer
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.gateway.errors import fill_detail
+from raftcache.gateway.routes import Hints
+from raftcache.gateway.translation import add_result, encode_reply, fill_header
+from raftcache.kv.operations import Transaction, TransactionResult, value_bytes
+from raftcache.node.api import Reply
 from raftcache.v1 import kv_pb2
 from raftcache.wire.grpc_wire import REPLY_BYTES_FIELD
 
@@ -28,19 +32,45 @@ def reply_bytes_max(peer: Peer) -> int:
     return REPLY_BYTES_DEFAULT
 
 
-def fitted(
-    response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse | kv_pb2.TransactionResponse, bytes_max: int
-) -> bytes:
+def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer: Peer) -> bytes:
+    """Returns the serialised `TransactionResponse`, with an error in place of each result that does not fit what the caller receives.
+
+    Large results are serialised one by one, and those that do not fit are never copied: they may add up to 32 MiB.
+    """
+    result = reply.result
+    assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
+    if value_bytes(result) <= REPLY_BYTES_DEFAULT // 2:
+        return encode_reply(transaction, reply, hints)
+    bytes_max = reply_bytes_max(peer)
+    head, error = kv_pb2.TransactionResponse(succeeded=result.succeeded), kv_pb2.TransactionResponse()
+    fill_header(head.header, reply, result.revision, hints)
+    # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
+    fill_detail(error.results.add().error, left_out(reads=False, bytes_max=bytes_max))
+    # Protobuf messages one behind the other are one message.
+    parts, gives_way = [head.SerializeToString()], error.SerializeToString()
+    room = bytes_max - len(parts[0]) - len(result.results) * len(gives_way)
+    branch = transaction.then if result.succeeded else transaction.otherwise
+    for operation, outcome in zip(branch, result.results, strict=True):
+        room += len(gives_way)
+        part = gives_way
+        if value_bytes(outcome) < room:
+            one = kv_pb2.TransactionResponse()
+            add_result(one, operation, outcome)
+            part = one.SerializeToString()
+        parts.append(part if len(part) <= room else gives_way)
+        room -= len(parts[-1])
+    return b"".join(parts)
+
+
+def fitted(response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, bytes_max: int) -> bytes:
     """The serialised response, in at most `bytes_max` bytes: results that do not fit are replaced, the last ones first."""
     data: bytes = response.SerializeToString()
     excess = len(data) - bytes_max
     if excess <= 0:
         return data
-    # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
-    apart = not isinstance(response, kv_pb2.TransactionResponse)
     for result in reversed(response.results):
         gives_way = kv_pb2.OperationResult()
-        reads = apart and result.WhichOneof("result") == "get"
+        reads = result.WhichOneof("result") == "get"
         fill_detail(gives_way.error, left_out(reads=reads, bytes_max=bytes_max))
         saved = result.ByteSize() - gives_way.ByteSize()
         if saved > 0:

@@ -305,10 +305,15 @@ def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transactio
     message.succeeded = result.succeeded
     branch = operation.then if result.succeeded else operation.otherwise
     for inner, inner_result in zip(branch, result.results, strict=True):
-        translation = _BY_KIND[type(inner)]
-        answer = getattr(message.results.add(), translation.field)
-        answer.SetInParent()  # An answer may be empty, and yet says which kind it is.
-        translation.fill(answer, inner, inner_result)
+        add_result(message, inner, inner_result)
+
+
+def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result: Result) -> None:
+    """Appends the result of one operation of a transaction."""
+    translation = _BY_KIND[type(operation)]
+    answer = getattr(message.results.add(), translation.field)
+    answer.SetInParent()  # An answer may be empty, and yet says which kind it is.
+    translation.fill(answer, operation, result)
 
 
 def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, result: Result) -> None:

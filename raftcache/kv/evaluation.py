@@ -4,7 +4,7 @@ Rules of this file:
 - nothing is written before `commit`, and there only once the command can no longer be refused. So a refused
   command has changed nothing;
 - a command sees its own writes, sees no expired key, and reads no record twice;
-- a command is refused as soon as the values that it has read exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas refuse it alike.
+- a command is refused as soon as the values that it reads and writes exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas refuse it alike.
 """
 
 from raftcache.errors import BatchTooLarge
@@ -31,8 +31,8 @@ class Evaluation:
         """Of the keys in `writes`, and of those that only get another lifetime."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """What was read."""
-        self._stored_bytes = 0
-        """Bytes of the values in `_stored`."""
+        self._value_bytes = 0
+        """Bytes of the values that were read, and of those that are to be written."""
         self._fence: tuple[bytes, int] | None = None
         """The fence that the command has passed, and its token."""
 
@@ -42,18 +42,13 @@ class Evaluation:
         return self.revision if self.writes else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
-        """The key as the command's next operation finds it. Raises: `BatchTooLarge` if the command has read too much."""
+        """The key as the command's next operation finds it. Raises: `BatchTooLarge` if the command's values are too large."""
         if key in self._stored:
             entry = self._stored[key]
         else:
             entry = self._stored[key] = self._keys.get(key, self._namespace)
             if entry is not None:
-                self._stored_bytes += len(entry.value)
-                if self._stored_bytes > COMMAND_VALUE_BYTES_CEILING:
-                    raise BatchTooLarge(
-                        f"the keys of the transaction hold more than {COMMAND_VALUE_BYTES_CEILING} bytes of values: "
-                        "split the transaction. Nothing was changed"
-                    )
+                self._count(entry.value)
         lifetime = self._lifetimes.get(key)
         if lifetime is None:
             return entry
@@ -94,14 +89,26 @@ class Evaluation:
         self._fence = leases.pass_fence(self._keys, slot_of(key), name, token), token
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
-        """Write the key; None deletes it, and it must be there."""
+        """Write the key; None deletes it, and it must be there. Raises: as `get`."""
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
+        self._count(value or b"")
         self.writes[key] = value
         self._lifetimes[key] = lifetime
 
     def retime(self, key: bytes, lifetime: Lifetime) -> None:
-        """Give the key, which must be there, another lifetime. Its version and revisions stay."""
+        """Give the key, which must be there, another lifetime. Its version and revisions stay. Raises: as `get`."""
+        entry = self._stored.get(key)
+        if entry is not None and key not in self._lifetimes:
+            self._count(entry.value)  # Its record is written anew.
         self._lifetimes[key] = lifetime
+
+    def _count(self, value: bytes) -> None:
+        self._value_bytes += len(value)
+        if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
+            raise BatchTooLarge(
+                f"the values that the transaction finds at its keys and those that it leaves there have more than "
+                f"{COMMAND_VALUE_BYTES_CEILING} bytes: split the transaction. Nothing was changed"
+            )
 
     def commit(self) -> None:
         """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""

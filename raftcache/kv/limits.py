@@ -32,8 +32,8 @@ TRANSACTION_BYTES_CEILING = 32 << 20
 TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
 """The values that one transaction's results may carry; checked while it is evaluated, before its first write."""
 COMMAND_VALUE_BYTES_CEILING = 32 << 20
-"""The stored values of the keys that one command reads or writes. A command is applied in one step of the event loop, which takes
-about a millisecond and up to 4 MiB of memory for each MiB of them."""
+"""The values that one command finds at its keys, plus those that it writes: twice the largest value. A command is applied in one step
+of the event loop, which takes one or two milliseconds and 2 MiB of memory for each MiB of them."""
 UPKEEP_RECORD_BYTES_MAX = 8 << 20
 """A command that expires, renews, evicts or purges keys stops after so many bytes of records. The leader names the rest again."""
 SESSION_REPLY_BYTES_CEILING = 32 << 20
