@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, Node, wait_until
 MEMORY_BYTES = 512 << 20
 """The node's `limits.memory_bytes_max`."""
 SHARDS = 2
-SAMPLE_SECONDS = 0.002
+SAMPLE_SECONDS = 0.005
 BUG_EVENTS = ("request_failed", "replies_lost", "replica_stopped")
 
 

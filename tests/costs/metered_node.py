@@ -1,6 +1,6 @@
 """`raftcache serve` with a meter for the turns of its event loop: `python -m tests.costs.metered_node serve ...`.
 
-A timer that is always due divides the loop's work into turns. On SIGUSR1 the node writes the costliest turn since the last such signal
+A short timer divides the loop's work into turns. On SIGUSR1 the node writes the costliest turn since the last such signal
 to `meter.json` beside its data directory. `python -m tests.costs.counted_node` also counts function calls, which makes it much slower.
 """
 
@@ -16,7 +16,8 @@ from raftcache.cli.main import main
 from raftcache.node.host import Host
 from raftcache.server.process import NodeProcess
 
-TIMER_SECONDS = 0.001
+TIMER_SECONDS = 0.005
+"""Turns that are shorter than this are measured together."""
 
 
 class Meter:

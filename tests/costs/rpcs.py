@@ -26,10 +26,13 @@ from raftcache.kv.leases import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.kv.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.server.admin_http import CONNECTIONS_MAX, HEAD_BYTES_MAX
 from raftcache.v1 import kv_pb2, watch_pb2
+from raftcache.wire.grpc_wire import REPLY_BYTES_FIELD
 from tests.support.cluster import Node
 
 LIMITS = Limits()
 TIMEOUT_SECONDS = 120
+ANY_REPLY = ((REPLY_BYTES_FIELD.decode(), str(1 << 30)),)
+"""Metadata that asks for answers of any size."""
 LARGE_VALUE = bytes(LIMITS.value_bytes_max - 8192)
 """It leaves room for appends."""
 LARGE = b"{large}0"
@@ -55,7 +58,10 @@ class Sizes:
     """At once on one connection; also the operations of a batch that are costly each."""
     message_bytes: int = LIMITS.batch_bytes_max - 1024
     large_keys: int = LEASE_KEYS_MAX
-    watchers: int = 30_000
+    depth: int = 2
+    """How many levels of nested messages have their fields enlarged."""
+    watchers: int = 13_000
+    """Of all keys, on one stream of the node of `measuring`."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +104,9 @@ class Caller:
         """Begins a call of any kind, which the result's `cancel` ends. The result iterates over the responses."""
         compression = grpc.Compression.Gzip if gzip else None
         begin = self.channel.stream_stream(path_of(method))
-        return begin(iter(messages), timeout=TIMEOUT_SECONDS, compression=compression, wait_for_ready=True)
+        return begin(
+            iter(messages), timeout=TIMEOUT_SECONDS, compression=compression, metadata=ANY_REPLY, wait_for_ready=True
+        )
 
     def at_once(self, method: str, messages: Sequence[bytes], *, gzip: bool = False) -> Counter[str]:
         """Sends all messages without waiting for an answer: as one call each, or on one stream. Counts the answers by status."""
@@ -112,7 +120,7 @@ class Caller:
             )
         begin = self.channel.unary_unary(path_of(method), response_deserializer=len).future
         compression = grpc.Compression.Gzip if gzip else None
-        calls = [begin(each, timeout=TIMEOUT_SECONDS, compression=compression) for each in messages]
+        calls = [begin(each, timeout=TIMEOUT_SECONDS, compression=compression, metadata=ANY_REPLY) for each in messages]
         return Counter(call.code().name for call in calls)
 
     def load(
@@ -223,10 +231,14 @@ def loads_of(caller: Caller, method: str) -> Iterator[Load]:
     )
 
     def send_largest() -> Counter[str]:
-        fields = (field for size in sizes for field in _largest_fields(METHODS[method].input_type, size, depth=2))
+        fields = (
+            field
+            for size in sizes
+            for field in _largest_fields(METHODS[method].input_type, size, depth=caller.sizes.depth)
+        )
         return sum([caller.at_once(method, [example + field]) for field in fields], Counter())
 
-    if METHODS[method].input_type.fields:
+    if next(_largest_fields(METHODS[method].input_type, 1, depth=2), None):
         yield Load(f"{method}: each field at its largest", send_largest, expected="")
     if method in SPECIAL:
         yield from SPECIAL[method](caller)
@@ -239,8 +251,7 @@ def _largest_fields(message: Any, size: int, *, depth: int) -> Iterator[bytes]:
             if field.is_repeated:
                 yield _delimited(field, b"") * (size // len(_delimited(field, b"")))
             for inner in _largest_fields(field.message_type, size, depth=depth - 1) if depth else ():
-                if len(inner) > size // 2 or depth == 2:
-                    yield _delimited(field, inner)
+                yield _delimited(field, inner)
         elif field.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING):
             yield _delimited(field, b"a" * size)
             if field.is_repeated:
@@ -297,7 +308,7 @@ def _transaction(caller: Caller) -> Iterator[Load]:
         ("reads of one large value", [{"get": {"key": LARGE}}] * TRANSACTION_KEYS, "OK"),
         ("too many reads of one large value", [{"get": {"key": LARGE}}] * most, "INVALID_ARGUMENT"),
         ("reads of many large values", [{"get": {"key": key}} for key in caller.large_keys[:TRANSACTION_KEYS]], "OK"),
-        ("appends to many large values", appends[:TRANSACTION_KEYS], "OK"),
+        ("appends to many large values", appends[: TRANSACTION_KEYS // 2], "OK"),
         ("appends to too many large values", appends[:most], "INVALID_ARGUMENT"),
     ):
         yield caller.load(name, method, [encoded(method, then=then)] * calls, expected)
@@ -336,7 +347,8 @@ def _batches(method: str, caller: Caller) -> Iterator[Load]:
     yield caller.load("full batches", method, [full] * (sizes.calls // 20))
     overwrites = [{"put": {"key": key, "value": b"v"}} for key in caller.large_keys]
     yield caller.load("small puts over large values", method, [encoded(method, operations=overwrites)])
-    caller.fill()
+    for key in caller.large_keys:
+        caller.call("KvService/Put", key=key, value=LARGE_VALUE)
 
 
 def _watch(caller: Caller) -> Iterator[Load]:
@@ -348,15 +360,20 @@ def _watch(caller: Caller) -> Iterator[Load]:
         calls = [caller.stream(method, creates) for _ in range(streams)]
         for call in calls:
             for _ in range(watchers):
-                watch_pb2.WatchResponse.FromString(next(call))
+                assert watch_pb2.WatchResponse.FromString(next(call)).created
         caller.call("KvService/Batch", operations=writes)
         return sum([read(call, watchers) for call in calls], Counter())
 
     puts = [{"put": {"key": b"small%d" % number, "value": b"v"}} for number in range(LIMITS.batch_operations_max)]
     appends = [{"append": {"key": LARGE, "value": b"x"}}] * 10
-    yield Load(f"{method}: most watchers on one stream", partial(watch, 1, sizes.watchers // 2, puts[:1]))
+    yield Load(f"{method}: most watchers on one stream", partial(watch, 1, sizes.watchers, puts[:1]))
     yield Load(f"{method}: many watchers of many events", partial(watch, 10, sizes.calls // 10, puts))
     yield Load(f"{method}: many streams of large events", partial(watch, sizes.calls // 5, 1, appends), expected="")
+
+
+def _of_this_node(method: str, fields: Callable[[int], dict[str, Any]], caller: Caller) -> Iterator[Load]:
+    node = caller.call("AdminService/GetCluster").nodes[0].node
+    yield caller.repeated("many for this node", method, **fields(node))
 
 
 SPECIAL: dict[str, Callable[[Caller], Iterator[Load]]] = {
@@ -368,6 +385,9 @@ SPECIAL: dict[str, Callable[[Caller], Iterator[Load]]] = {
     "KvService/Batch": partial(_batches, "KvService/Batch"),
     "KvService/Pipeline": partial(_batches, "KvService/Pipeline"),
     "KvService/Watch": _watch,
+    "AdminService/ExamineNode": partial(
+        _of_this_node, "AdminService/ExamineNode", lambda node: {"node": node, "metrics": True}
+    ),
 }
 
 
