@@ -141,7 +141,8 @@ class _Attachment:
             if failure is not None:
                 answers.append((call, refusal_of(failure, reply.shard)))
             elif type(operation) is Transaction:
-                answers.append((call, transaction_reply(operation, reply, hints, call.peer)))
+                values_max = self._gateway.settings.batch_reply_bytes_max
+                answers.append((call, transaction_reply(operation, reply, hints, call.peer, values_max=values_max)))
             else:
                 # A single value passes whatever its size: whoever stores such values has clients that receive them.
                 answers.append((call, encode_reply(operation, reply, hints)))

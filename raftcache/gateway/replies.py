@@ -32,20 +32,23 @@ def reply_bytes_max(peer: Peer) -> int:
     return REPLY_BYTES_DEFAULT
 
 
-def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer: Peer) -> bytes:
+def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer: Peer, *, values_max: int) -> bytes:
     """Returns the serialised `TransactionResponse`, with an error in place of each result that does not fit what the caller receives.
 
+    The values in the answer are also limited to `values_max` bytes, as those of a batch are.
     Large results are serialised one by one, and those that do not fit are never copied: they may add up to 32 MiB.
     """
     result = reply.result
     assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
     if value_bytes(result) <= REPLY_BYTES_DEFAULT // 2:
         return encode_reply(transaction, reply, hints)
-    bytes_max = reply_bytes_max(peer)
+    bytes_max, setting = reply_bytes_max(peer), ""
+    if value_bytes(result) > values_max and bytes_max > values_max:
+        bytes_max, setting = values_max, "limits.batch_reply_bytes_max"
     head, error = kv_pb2.TransactionResponse(succeeded=result.succeeded), kv_pb2.TransactionResponse()
     fill_header(head.header, reply, result.revision, hints)
     # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
-    fill_detail(error.results.add().error, left_out(reads=False, bytes_max=bytes_max))
+    fill_detail(error.results.add().error, left_out(reads=False, bytes_max=bytes_max, setting=setting))
     # Protobuf messages one behind the other are one message.
     parts, gives_way = [head.SerializeToString()], error.SerializeToString()
     room = bytes_max - len(parts[0]) - len(result.results) * len(gives_way)
@@ -85,7 +88,7 @@ def fitted(response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, bytes_max: 
 def left_out(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:
     """The error in place of a result that does not fit: into `setting`, or else into what the caller receives."""
     if setting:
-        limit = f"the values in answers to batches are limited by {setting}, {bytes_max} bytes"
+        limit = f"the values in answers are limited by {setting}, {bytes_max} bytes"
     else:
         limit = f"this client takes answers of {bytes_max} bytes, unless its metadata says more as {_FIELD}"
     facts = {"setting": setting or _FIELD, "limit": str(bytes_max)}

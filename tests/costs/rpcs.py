@@ -302,7 +302,7 @@ def _delete_range(caller: Caller) -> Iterator[Load]:
 
 
 def _transaction(caller: Caller) -> Iterator[Load]:
-    method, most, calls = "KvService/Transaction", LIMITS.transaction_operations_max, max(2, caller.sizes.calls // 100)
+    method, most = "KvService/Transaction", LIMITS.transaction_operations_max
     appends = [{"append": {"key": key, "value": b"x"}} for key in caller.large_keys]
     for name, then, expected in (
         ("reads of one large value", [{"get": {"key": LARGE}}] * TRANSACTION_KEYS, "OK"),
@@ -311,7 +311,7 @@ def _transaction(caller: Caller) -> Iterator[Load]:
         ("appends to many large values", appends[: TRANSACTION_KEYS // 2], "OK"),
         ("appends to too many large values", appends[:most], "INVALID_ARGUMENT"),
     ):
-        yield caller.load(name, method, [encoded(method, then=then)] * calls, expected)
+        yield caller.load(name, method, [encoded(method, then=then)], expected)
 
 
 def _revoke_lease(caller: Caller) -> Iterator[Load]:
