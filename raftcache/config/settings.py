@@ -400,7 +400,7 @@ class Limits:
         32 * MIB,
         1 * MIB,
         1 * GIB,
-        about="Values in the reply to one batch. Reads beyond it are refused and can be repeated; a write is done, and what it would\n"
+        about="Values in the reply to one batch or transaction. Reads beyond it are refused and can be repeated; a write is done, and what it would\n"
         "have returned is reported as unknown. It bounds the memory that one caller can take.",
     )
     transaction_operations_max: int = _count(

@@ -31,7 +31,7 @@ class Meter:
         self._largest = dict.fromkeys(self._totals(), 0)
         self._before = self._totals()
         self._loop.add_signal_handler(signal.SIGUSR1, self._write)
-        self._end_turn()
+        self._loop.call_later(TIMER_SECONDS, self._begin)
         if counts_calls:
             sys.setprofile(self._count)
 
@@ -50,6 +50,11 @@ class Meter:
         totals = self._totals()
         self._largest = {name: max(most, totals[name] - self._before[name]) for name, most in self._largest.items()}
         self._before = totals
+
+    def _begin(self) -> None:
+        """Leaves out the first turn, in which the node opens its files before it listens to clients. Replay comes after it."""
+        self._before = self._totals()
+        self._end_turn()
 
     def _end_turn(self) -> None:
         self._measure()
