@@ -35,6 +35,7 @@ QUICK = Sizes(
     job_bytes=64 << 10,
     argument_bytes=2 << 20,
     command_bytes=1 << 20,
+    script_arguments=400,
     repeats=3,
 )
 LARGE_MEMORY_BYTES = 4 << 30

@@ -138,7 +138,6 @@ END = b"the end of the load"
 _CLUSTER_PORT = ("cluster|", "readonly", "readwrite", "asking")
 _SCRIPT = b"return redis.call('mget', unpack(KEYS, 1, math.min(#KEYS, 7990)))"
 _LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) end return last"
-_LUA_ARGUMENTS_MAX = 7_990
 
 
 @dataclass(frozen=True)
@@ -156,6 +155,8 @@ class Sizes:
     job_bytes: int = 4 << 20
     argument_bytes: int = 20 << 20
     command_bytes: int = 64 << 20
+    script_arguments: int = 7_990
+    """Of a command that a script calls. Lua passes no more to a function."""
     repeats: int = 150
     """How often a command is repeated in a pipeline, a MULTI or a script: more often than one connection may have in flight."""
 
@@ -220,7 +221,9 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     repeated = command_of(name, sizes, "repeated", most)
     yield load("the same argument", [repeated])
     yield load("the same argument in MULTI", _multi([repeated]))
-    yield load("the same argument in a script", [_in_script(_for_lua(name, sizes, "repeated"), 2)])
+    yield load(
+        "the same argument in a script", [_in_script(command_of(name, sizes, "repeated", sizes.script_arguments), 2)]
+    )
     # Each pattern is compiled in a step of its own, and the most that are allowed would take minutes.
     has_patterns = "[pattern]" in TEMPLATES[name]
     yield load("the longest arguments", [command_of(name, sizes, "largest", sizes.repeats if has_patterns else most)])
@@ -230,7 +233,10 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     if "[key" in TEMPLATES[name]:
         step = 2 if "[key value]" in TEMPLATES[name] else 1
         yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.job_keys))])
-        yield load("keys of one slot in a script", [_in_script(_for_lua(name, sizes, "one slot"), 2)])
+        yield load(
+            "keys of one slot in a script",
+            [_in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.job_keys)), 2)],
+        )
 
 
 def combined_loads(sizes: Sizes) -> Iterator[Load]:
@@ -327,10 +333,6 @@ def _bytes_of(arguments: list[bytes]) -> int:
 
 def _multi(commands: list[Command]) -> list[Command]:
     return [[b"MULTI"], *commands, [b"EXEC"]]
-
-
-def _for_lua(name: str, sizes: Sizes, shape: str) -> Command:
-    return command_of(name, sizes, shape, min(_LUA_ARGUMENTS_MAX, sizes.step_arguments - 5))
 
 
 def _in_script(command: Command, times: int) -> Command:

@@ -34,10 +34,12 @@ CALLS_MAX = 1_200_000 // SCALE
 """In one step. The longest one commits a job with the most keys; `benchmarks/request_costs.py` measures its CPU time."""
 TURN_NS = 2_000
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
+SCRIPT_ARGUMENTS = 320
+"""Reduced by less than `SCALE`. Their product with the size of a value must still exceed the bound on memory."""
 
 SCALED = {
     "ARGUMENTS_MAX": 200_001 // SCALE,
-    "STEP_ARGUMENTS_MAX": 10_000 // SCALE,
+    "STEP_ARGUMENTS_MAX": SCRIPT_ARGUMENTS + 10,
     "JOB_KEYS_MAX": 5_000 // SCALE,
     "JOB_ARGUMENTS_MAX": 100_000 // SCALE,
     "ARGUMENT_BYTES_MAX": (20 << 20) // SCALE,
@@ -57,7 +59,8 @@ SCALED = {
 PATCHED = ("raftcache.gateway.redis.", "raftcache.kv.slot_order", "raftcache.kv.operations.census")
 SIZES = Sizes(
     arguments=SCALED["ARGUMENTS_MAX"],
-    step_arguments=SCALED["STEP_ARGUMENTS_MAX"],
+    step_arguments=10_000 // SCALE,
+    script_arguments=SCRIPT_ARGUMENTS,
     job_keys=SCALED["JOB_KEYS_MAX"],
     job_arguments=SCALED["JOB_ARGUMENTS_MAX"],
     name_bytes=48,
