@@ -9,6 +9,7 @@ import json
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,8 @@ TIMER_SECONDS = 0.005
 class Meter:
     """The largest CPU time, number of function calls and `KeyTable.work_bytes` of one turn, each since the last report."""
 
-    def __init__(self, host: Host, report: Path, *, counts_calls: bool) -> None:
+    def __init__(self, host: Host, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
+        self._is_open = is_open
         self._host = host
         self._report = report
         self._loop = asyncio.get_running_loop()
@@ -52,9 +54,9 @@ class Meter:
         self._before = totals
 
     def _begin(self) -> None:
-        """Leaves out the first turn, in which the node opens its files before it listens to clients. Replay comes after it."""
+        """Leaves out the turn in which the node opens its files, before it listens to clients. Replay comes after it."""
         self._before = self._totals()
-        self._end_turn()
+        self._loop.call_later(TIMER_SECONDS, self._end_turn if self._is_open() else self._begin)
 
     def _end_turn(self) -> None:
         self._measure()
@@ -69,11 +71,16 @@ class Meter:
 
 
 def serve(*, counts_calls: bool) -> None:
-    """Runs the command line, and begins to measure when the node is about to open its replicas."""
+    """Runs the command line, with a meter in the node that it starts."""
     serve_cluster = NodeProcess._serve_cluster
 
     async def metered(process: NodeProcess, host: Host, *others: Any) -> None:
-        Meter(host, Path(process._config.node.data_dir).parent / "meter.json", counts_calls=counts_calls)
+        Meter(
+            host,
+            Path(process._config.node.data_dir).parent / "meter.json",
+            lambda: process._opened,
+            counts_calls=counts_calls,
+        )
         await serve_cluster(process, host, *others)
 
     NodeProcess._serve_cluster = metered  # type: ignore[method-assign, assignment]

@@ -1,6 +1,7 @@
 """The largest and most repetitive requests that the limits allow, for every RPC and every path of the admin port.
 
-Each RPC has an entry in `EXAMPLES`, from which two loads are generated: many calls at once, and each field in turn at its largest.
+Each RPC has an entry in `EXAMPLES`, from which loads are generated: many calls at once, each field in turn at its largest, and
+its repeated fields at their longest.
 An RPC whose cost depends on the stored data, or that combines operations, also has a function in `SPECIAL`.
 """
 
@@ -163,7 +164,7 @@ _COPY = {"of": {"backup": 1, "shard": 1}}
 EXAMPLES: dict[str, dict[str, Any]] = {
     "KvService/Get": {"key": LARGE},
     "KvService/Put": {"key": b"k", "value": b"v"},
-    "KvService/Delete": {"key": LARGE, "conditions": [{"exists": False}]},
+    "KvService/Delete": {"key": LARGE, "conditions": [{"exists": False}] * LIMITS.transaction_operations_max},
     "KvService/CompareAndSwap": {"key": LARGE, "expected": b"other"},
     "KvService/Increment": {"key": LARGE},
     "KvService/Append": {"key": LARGE, "value": b"x"},
@@ -240,6 +241,10 @@ def loads_of(caller: Caller, method: str) -> Iterator[Load]:
 
     if next(_largest_fields(METHODS[method].input_type, 1, depth=2), None):
         yield Load(f"{method}: each field at its largest", send_largest, expected="")
+    if any(field.is_repeated for field in METHODS[method].input_type.fields if field.name in EXAMPLES[method]):
+        # Messages one behind the other are one message, with the elements of all their repeated fields.
+        longest = example * (caller.sizes.message_bytes // len(example))
+        yield caller.load("the example's elements again and again", method, [longest], expected="")
     if method in SPECIAL:
         yield from SPECIAL[method](caller)
 

@@ -18,7 +18,7 @@ from tests.costs.rpcs import Caller, Load, Sizes
 from tests.edge.conftest import Bench
 from tests.support.cluster import Cluster
 
-SIZES = Sizes(calls=40, message_bytes=256 << 10, large_keys=34, depth=1, watchers=500)
+SIZES = Sizes(calls=40, message_bytes=512 << 10, large_keys=34, depth=1, watchers=500)
 """Smaller than the limits, and large enough to break the bounds below if a node did the work of a load at once."""
 CALLS_MAX = 300_000
 """In one turn. The interpreted build makes so many in about 100 ms."""
