@@ -201,7 +201,7 @@ class QuotaExceeded(RaftCacheError):
 
 
 class Unauthenticated(RaftCacheError):
-    """The caller showed no valid certificate, or does not trust the node's."""
+    """Authentication failed: the client has no valid certificate, or does not trust the node's certificate."""
 
     reason = "UNAUTHENTICATED"
     definite = True

@@ -87,7 +87,10 @@ class AsyncDriver:
         return None
 
     async def _call(self, call: ClientCall) -> Any:
-        """Makes a call, and runs its `recheck` beside it once it is slow."""
+        """Makes a call and returns its response or `CallFailure`.
+
+        While the call is slow, its `recheck` runs concurrently and may end the call as overdue.
+        """
         if call.recheck is None:
             return await self.transport.call(call)
         checkers: list[asyncio.Task[None]] = []

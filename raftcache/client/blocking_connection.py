@@ -29,7 +29,10 @@ READ_BYTES: Final = 64 << 10
 
 
 class BlockingConnection(ConnectionState):
-    """One connection. `on_silent` is called with it when it turns out to be silent."""
+    """One HTTP/2 connection to a node, used without an event loop.
+
+    `on_silent(connection)` is called when the node fails to answer a PING in time.
+    """
 
     def __init__(
         self,
@@ -74,7 +77,9 @@ class BlockingConnection(ConnectionState):
             self._fail(error)
 
     def read(self) -> bool:
-        """Processes one piece of what has arrived, without blocking. Returns whether there was any."""
+        """Reads once from the socket without blocking, and processes the bytes. Returns whether bytes arrived and the
+        connection is still open.
+        """
         if not self._is_writable():
             self.close("the connection belongs to the parent process")
             return False
@@ -123,7 +128,9 @@ class BlockingConnection(ConnectionState):
 
 
 def wait_for(readable: Sequence[socket.socket], writable: Sequence[socket.socket], seconds: float) -> list[int]:
-    """Blocks until one of the sockets is ready or has failed, for `seconds` at most. Returns the descriptors of those."""
+    """Blocks for at most `seconds` until a socket is ready or has failed. Returns the file descriptors of all such
+    sockets.
+    """
     seconds = max(seconds, 0.0)
     if not hasattr(select, "poll"):  # Windows and eventlet have none
         ready = select.select(readable, writable, writable, seconds)
@@ -142,11 +149,14 @@ def wait_for(readable: Sequence[socket.socket], writable: Sequence[socket.socket
 def connected_socket(
     endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
 ) -> socket.socket:
-    """A non-blocking socket that is connected to `endpoint`, after the TLS handshake if there is a context.
+    """Connects to `endpoint` (`host:port`), does the TLS handshake if `tls` is given, and returns a non-blocking
+    socket.
 
-    As in `dialing`, the addresses of a name are tried side by side, beginning with another one after each of `failed_before` failures.
+    If the host has several addresses, they are tried concurrently with staggered starts. `failed_before` is the number
+    of earlier failed attempts; it rotates the addresses, so that each retry begins with another one. `seconds_left()`
+    returns the time until the deadline.
 
-    Raises: `OSError`; `ValueError` or `OverflowError` if `endpoint` is no address.
+    Raises: `OSError` if connecting fails or times out; `ValueError` or `OverflowError` if `endpoint` is malformed.
     """
     host, _, port = endpoint.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -182,7 +192,9 @@ def await_settings(connection: BlockingConnection, seconds_left: Callable[[], fl
 
 
 def countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
-    """A function that returns the seconds left until `until_ns`, and raises `TimeoutError` if there are none."""
+    """Returns a function that gives the seconds left until the monotonic time `until_ns`, and raises `TimeoutError`
+    after it.
+    """
 
     def seconds_left() -> float:
         seconds = (until_ns - clock.monotonic_ns()) / NS_PER_SECOND
@@ -194,7 +206,10 @@ def countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
 
 
 def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable[[], float]) -> socket.socket:
-    """Connects to whichever address answers first (RFC 8305). `waiting` has each address with its family. Raises: `OSError`."""
+    """Returns a socket that is connected to whichever address answers first (RFC 8305).
+
+    `waiting` holds `(address family, address)` pairs, and is consumed. Raises: `OSError` if all fail or the time is up.
+    """
     running: dict[int, socket.socket] = {}
     errors: list[OSError] = []
     try:

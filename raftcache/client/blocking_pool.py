@@ -53,7 +53,7 @@ _CLIENT_CLOSED: Final = "the client was closed"
 
 @dataclass(slots=True)
 class PoolContext:
-    """What the pools of one client have in common."""
+    """The state that all connection pools of one client share."""
 
     clock: Clock
     tls: OfFiles[ssl.SSLContext] | None
@@ -63,7 +63,7 @@ class PoolContext:
 
 
 class Pool:
-    """The connections to one endpoint. Safe with threads."""
+    """A thread-safe pool of connections to one endpoint."""
 
     def __init__(self, endpoint: str, context: PoolContext) -> None:
         self._endpoint = endpoint
@@ -72,10 +72,11 @@ class Pool:
         # Re-entrant, because a signal handler or a finalizer may use the client while its thread holds the lock.
         self.lock = threading.RLock()
         self._idle: list[BlockingConnection] = []
-        """The most recently used one is last."""
+        """The connections without calls, with the most recently used one last."""
         self._lent: set[BlockingConnection] = set()
         self._shared: dict[BlockingConnection, socket.socket] = {}
-        """Each with a socket that wakes its thread when a byte is written to it."""
+        """The connections that several callers share. Each maps to a socket that wakes its thread when a byte is
+        written to it."""
         self._woken: set[BlockingConnection] = set()
         """The shared connections whose threads have been woken, and have not run since."""
         self._waiting: deque[Exchange] = deque()
@@ -87,7 +88,10 @@ class Pool:
     # --- Lent connections ---------------------------------------------------------------------------------------------
 
     def lend(self) -> BlockingConnection | None:
-        """An idle connection for the calling thread alone, which must `give_back` it; None if the caller has to `submit`."""
+        """Lends an idle connection to the calling thread, which must return it with `give_back`.
+
+        Returns None if no connection is idle or too many are lent. The caller then uses `submit`.
+        """
         while True:
             with self.lock:
                 if not self._idle or len(self._lent) >= LENT_MAX:
@@ -113,7 +117,8 @@ class Pool:
     # --- Shared connections -------------------------------------------------------------------------------------------
 
     def submit(self, call: Exchange) -> None:
-        """Sends a call or opens a stream on a shared connection, now or when one has room.
+        """Sends a call or opens a stream on a connection that is shared with other callers, as soon as one has a free
+        HTTP/2 stream.
 
         Until then its caller must call `check_waiting` now and then. Timeouts are the caller's to enforce.
         """
@@ -129,7 +134,9 @@ class Pool:
             self._dispatch()
 
     def change(self, call: Exchange, change: Callable[[], None]) -> None:
-        """Runs `change`, which modifies a submitted call, under the lock, and has the resulting frames written."""
+        """Calls `change`, which modifies the submitted `call`, under the pool's lock. Any HTTP/2 frames that it queues
+        are then sent.
+        """
         with self.lock:
             connection = call.connection
             if isinstance(connection, BlockingConnection) and connection in self._shared:
@@ -138,7 +145,7 @@ class Pool:
                 change()
 
     def disconnect(self) -> None:
-        """Ends all connections, and the calls on them and those that wait."""
+        """Closes all connections. Calls in flight and calls that wait for a connection fail."""
         with self.lock:
             while self._idle:
                 self._idle.pop().close(_CLIENT_CLOSED)
@@ -147,7 +154,9 @@ class Pool:
             self._fail_waiting(None)
 
     def _dispatch(self) -> None:
-        """Starts the waiting calls for which there is room, and fails those for which there will be none."""
+        """Starts waiting calls on connections that have a free stream. For the rest it connects, or fails them if the
+        endpoint is unreachable.
+        """
         if self._context.closed:
             self._fail_waiting(None)
         waiting = self._waiting
@@ -170,7 +179,11 @@ class Pool:
             self._fail_waiting(redial.UNRESPONSIVE, hurried_only=True)
 
     def _on_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Changes a shared connection, and has its thread write the frames: calls of many threads then leave in one write."""
+        """Calls `change`, which modifies a shared connection, and wakes the connection's thread to send the queued
+        frames.
+
+        The calls of many threads thus leave in one write. If `change` raises, the connection is closed.
+        """
         try:
             change()
         except BaseException:
@@ -185,7 +198,10 @@ class Pool:
                 self._woken.add(connection)
 
     def _share_idle(self) -> BlockingConnection | None:
-        """Turns an idle connection into a shared one, and starts its thread. None if there is no such connection."""
+        """Turns an idle connection into a shared one, starts its I/O thread, and returns it.
+
+        Returns None if no idle connection is usable, or the process is out of threads or file descriptors.
+        """
         while self._idle:
             connection = self._idle.pop()
             if not self._is_usable(connection):
@@ -207,7 +223,9 @@ class Pool:
         return None
 
     def _serve(self, connection: BlockingConnection, woken: socket.socket) -> None:
-        """The thread of a shared connection."""
+        """Reads and writes a shared connection in a background thread, until it has no calls left. A byte on `woken`
+        wakes the thread.
+        """
         try:
             while True:
                 with self.lock:
@@ -246,7 +264,7 @@ class Pool:
     # --- Idle connections ---------------------------------------------------------------------------------------------
 
     def _keep(self, connection: BlockingConnection) -> None:
-        """Makes a connection without calls idle, or closes it."""
+        """Returns a connection without calls to the idle list, or closes it if it cannot be used again."""
         if self._context.closed or not connection.http2.room:
             connection.close(_CLIENT_CLOSED)
         else:
@@ -259,7 +277,9 @@ class Pool:
             self._dispatch()
 
     def _is_usable(self, connection: BlockingConnection) -> bool:
-        """Whether a connection that was idle takes calls. The node may have closed it meanwhile."""
+        """Returns whether an idle connection can take calls. It first reads what has arrived, because the node may have
+        closed it.
+        """
         now_ns = self._clock.monotonic_ns()
         if connection.heard_ns < max(self._context.silence_ns, now_ns - IDLE_SECONDS_MAX * NS_PER_SECOND):
             return False
@@ -273,13 +293,15 @@ class Pool:
         self._history.unresponsive = True
 
     def _taking_calls(self) -> int:
-        """The number of connections that take calls, now or when other calls have ended."""
+        """Returns the number of connections that are neither closed nor shutting down, including busy ones."""
         return sum(not (each.http2.leaving or each.closed) for each in (*self._idle, *self._lent, *self._shared))
 
     # --- Connecting ---------------------------------------------------------------------------------------------------
 
     def _maybe_dial(self) -> None:
-        """Starts an attempt to connect, if the bound and the backoff allow it and none is under way."""
+        """Starts a thread that connects to the endpoint, unless one is running, the pool is full, or the backoff has
+        not ended.
+        """
         history, now_ns = self._history, self._clock.monotonic_ns()
         if self._dialling_ns is not None:
             seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
@@ -295,7 +317,9 @@ class Pool:
                 history.on_failed("the system has no thread left", now_ns)
 
     def _dial(self, began_ns: int) -> None:
-        """The thread of one attempt to connect."""
+        """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
+        failure.
+        """
         seconds_left = countdown(self._clock, began_ns + int(redial.CONNECT_SECONDS * NS_PER_SECOND))
         files, connection, why, timed_out = self._context.tls, None, "", False
         try:
@@ -327,7 +351,9 @@ class Pool:
                 self._keep(connection)
 
     def _start_thread(self, work: Callable[[], None]) -> bool:
-        """Returns false if the system has no thread left, or the interpreter is ending."""
+        """Runs `work` in a new daemon thread. Returns False if the system has no thread left, or the interpreter is
+        exiting.
+        """
         try:
             threading.Thread(target=work, name="raftcache-client", daemon=True).start()
         except RuntimeError:
@@ -335,7 +361,10 @@ class Pool:
         return True
 
     def _fail_waiting(self, why: str | None, *, hurried_only: bool = False) -> None:
-        """`why` is None if the client is closed."""
+        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
+
+        With `hurried_only`, it fails only the calls that can go to another endpoint.
+        """
         calls = list(self._waiting)
         self._waiting.clear()
         for call in calls:

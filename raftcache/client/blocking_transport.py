@@ -35,7 +35,7 @@ WAITING_CHECK_SECONDS: Final = 0.1
 
 
 class BlockingTransport:
-    """The connections of one client in one process. Is a `SyncTransport`, safe with threads."""
+    """The thread-safe `SyncTransport` that holds one client's HTTP/2 connection pools in one process."""
 
     def __init__(self, options: Options) -> None:
         self._tls = options.tls
@@ -81,7 +81,10 @@ class BlockingTransport:
         _disconnect(self._pools, self._process_id)
 
     def _pool(self, endpoint: str) -> Pool:
-        """Raises: `ConfigError`, `ClientClosed`."""
+        """Returns the connection pool of `endpoint`, and creates it on first use.
+
+        Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed` in a forked child.
+        """
         if self._process_id != os.getpid():
             # Greenlets survive a fork, and so do watches and pipelines.
             raise ClientClosed("this was opened before a fork, and belongs to the parent process")
@@ -95,7 +98,9 @@ class BlockingTransport:
         return pool
 
     def _wait(self, waiting: list[_Call], lent: dict[Pool, BlockingConnection], run: RunFlow | None) -> None:
-        """Waits until something happens to one of the calls, and then does what is due."""
+        """Blocks until there is network activity or a timer of one of the `waiting` calls is due, then ends those that
+        are overdue.
+        """
         now_ns = self._clock.monotonic_ns()
         seconds = PING_AFTER_SECONDS
         for one in waiting:
@@ -112,7 +117,9 @@ class BlockingTransport:
                 self._check(one, run)
 
     def _exchange(self, connections: list[BlockingConnection], seconds: float) -> None:
-        """Writes to lent connections, waits for `seconds` at most, and processes what has arrived."""
+        """Sends the queued bytes of connections that this thread has borrowed, waits at most `seconds`, and processes
+        what has arrived.
+        """
         readable, writable = [], []
         for connection in connections:
             connection.write()
@@ -132,7 +139,9 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check(self, one: _Call, run: RunFlow | None) -> None:
-        """Ends a call that is overdue, or whose `recheck` says so."""
+        """Fails an unanswered call as overdue if its deadline has passed, or if its `recheck` is due and returns
+        False.
+        """
         if one.connection is None:
             one.pool.check_waiting()
         now_ns = self._clock.monotonic_ns()
@@ -180,7 +189,7 @@ class _Call(PendingCall):
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
         self.outcome: Outcome | None = None
         self.settled = threading.Lock()
-        """Released when there is an outcome."""
+        """A lock that is released when the call has an outcome, so that the caller can wait for it."""
         self.settled.acquire()
 
     def settle(self, outcome: Outcome) -> None:
@@ -188,13 +197,13 @@ class _Call(PendingCall):
         self.settled.release()
 
     def expire(self) -> None:
-        """Fails the call as overdue, unless it is over."""
+        """Fails the call as overdue, unless it has already ended."""
         if not self.over:
             self.give_up(overdue(self.endpoint, sent=self.connection is not None))
 
 
 class BlockingStream(StreamState):
-    """One stream on a shared connection. Is a `SyncByteStream`."""
+    """A `SyncByteStream` that runs on a pooled HTTP/2 connection, which it shares with other calls."""
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")
 
@@ -239,7 +248,9 @@ class BlockingStream(StreamState):
             self._pool.change(self, change)
 
     def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
-        """Raises: `TimeoutError` after `seconds`."""
+        """Blocks until `condition()` is true. The caller holds the pool's lock. Raises: `TimeoutError` after `seconds`,
+        unless that is None.
+        """
         until_ns = None if seconds is None else self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
         while True:
             if self.connection is None:

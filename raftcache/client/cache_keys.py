@@ -84,7 +84,9 @@ class Template:
         self._parts = list(_FORMATTER.parse(text))
 
     def check_lossless(self) -> None:
-        """Raises: `TypeError` if a field has a format specification, which may round or cut its value."""
+        """Checks that the template can serve as a key. Raises: `TypeError` if a field has a format specification, which
+        may round or cut its value.
+        """
         for _, field, specification, _ in self._parts:
             if specification:
                 raise TypeError(
@@ -93,7 +95,10 @@ class Template:
                 )
 
     def key(self, arguments: Mapping[str, Any]) -> CallKey:
-        """Fills in the fields, percent-encoded as in a URL. Raises: `TypeError` for a field that `spell` refuses."""
+        """Returns the cache key for a call with these arguments. Field values are percent-encoded as in a URL.
+
+        Raises: `TypeError` if a field names no parameter, or its value has a type that cannot be part of a key.
+        """
         name, variant = "", []
         for literal, field, _, conversion in self._parts:
             name += literal
@@ -105,9 +110,12 @@ class Template:
         return CallKey(name, ascii(variant))
 
     def tag(self, arguments: Mapping[str, Any]) -> str:
-        """Fills in the fields as an f-string would. Raises: `TypeError` for a field that `spell` refuses.
+        """Returns the invalidation tag for a call with these arguments, formatted as an f-string would format it.
 
-        Nothing is escaped, because callers spell the tag themselves for `invalidate_tag`. Equal tags only cause more cache misses.
+        Values are not escaped, because users must write the same text for `invalidate_tag`. If different arguments give
+        the same tag, the only effect is more cache misses.
+
+        Raises: `TypeError` if a field names no parameter, or its value may print differently in another process.
         """
         text = ""
         for literal, field, specification, conversion in self._parts:
@@ -124,7 +132,10 @@ class Template:
 
 
 def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
-    """Checks what a `key` function has returned. Raises: `TypeError` if it is not text, or contains the address of an argument."""
+    """Returns the cache key for `name`, which the user's `key` function has returned for these arguments.
+
+    Raises: `TypeError` if `name` is not a string, or contains the memory address of an argument.
+    """
     if not isinstance(name, str):
         raise TypeError(f"the `key` function must return a str, and not {name!r}")
     for parameter, value in arguments.items():
@@ -144,7 +155,9 @@ def _field(field: str, arguments: Mapping[str, Any]) -> Any:
 
 
 def _printed(value: Any, conversion: str | None) -> str:
-    """Returns a field's text in a key. A set prints in another order in each process, so containers are spelled instead."""
+    """Returns the text of a field's value in a key. Containers get a canonical form, because a set prints in another
+    order in each process.
+    """
     if isinstance(value, _CONTAINERS):
         return spell(value, sort_dicts=True)
     return format(_FORMATTER.convert_field(value, conversion))

@@ -93,7 +93,9 @@ def cached(
 def _key_maker(
     client: Client | AsyncClient, function: Callable[..., Any], key: str | Callable[..., str] | None
 ) -> Callable[[inspect.BoundArguments], CallKey]:
-    """Returns what makes the key of a call of `function` from its arguments. `key` is the parameter of `cached`."""
+    """Returns a function that computes the cache key from the arguments of a call of `function`. `key` is the parameter
+    of `cached`.
+    """
     if callable(key):
         return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
     if key is not None:

@@ -24,7 +24,7 @@ _CLUSTER: Final = None
 
 
 class CircuitOpen(DeadlineExceeded):
-    """The call was not sent, because an earlier one has just timed out."""
+    """A request of `@cached` was not sent, because an earlier request has just timed out."""
 
 
 class CircuitBreaker:
@@ -39,7 +39,12 @@ class CircuitBreaker:
         """The open circuits, by shard, each with the monotonic time of its next probe."""
 
     def admit(self, shards: Collection[int]) -> None:
-        """Lets a call to these shards begin, perhaps as a probe. Raises: `CircuitOpen`."""
+        """Checks that a call to these shards may begin. If a circuit is open and its probe is due, this call becomes
+        the probe.
+
+        Raises: `CircuitOpen` if the circuit of one of the shards, or of the whole cluster, is open and not yet due for
+        a probe.
+        """
         probe_at_ns = self._probe_at_ns.copy()
         circuits = [circuit for circuit in (_CLUSTER, *shards) if circuit in probe_at_ns]
         if any(self._clock.monotonic_ns() < probe_at_ns[circuit] for circuit in circuits):
@@ -58,7 +63,9 @@ class CircuitBreaker:
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Opens the circuits of shards that have not answered. That of the cluster opens unless only they are known to be down."""
+        """Opens the circuits of shards whose request timed out. It also opens the cluster's circuit, unless all of
+        theirs were open already.
+        """
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)
         for shard in shards:

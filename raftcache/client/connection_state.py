@@ -74,23 +74,25 @@ class ConnectionState:
     # --- What a subclass provides -------------------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """Called when there is something new to write."""
+        """Tells the subclass that new bytes are queued, so that it can schedule a write."""
 
     def _is_writable(self) -> bool:
         """Whether bytes that wait to be written may still reach the node."""
         raise NotImplementedError
 
     def _on_leaving(self) -> None:
-        """Called when the connection stops taking calls."""
+        """Tells the subclass that the connection takes no more calls."""
 
     def _on_silent(self) -> None:
-        """Called once, when the connection turns out to be silent."""
+        """Tells the subclass, once, that the node has not answered a PING in time."""
         raise NotImplementedError
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
     def open(self, call: Exchange) -> None:
-        """Queues the request of a call for writing. The connection must have room for it."""
+        """Opens an HTTP/2 stream for a call and queues its request. The connection must be below its limit of
+        streams.
+        """
         stream = self.http2.open()
         stream.call = call
         call.connection, call.stream = self, stream
@@ -99,7 +101,9 @@ class ConnectionState:
             self.waiting_ns = self._clock.monotonic_ns()
 
     def shape(self, path: str, seconds: float | None, cluster: str) -> RequestShape:
-        """The headers of a request for the method `path` with a timeout of `seconds`, meant for `cluster`."""
+        """Returns the encoded headers of a request for the gRPC method `path`, with a timeout of `seconds` and the
+        cluster id `cluster`.
+        """
         key = (path, None if seconds is None else timeout_ms(seconds), cluster)
         shape = self._shapes.get(key)
         if shape is None:
@@ -109,7 +113,7 @@ class ConnectionState:
         return shape
 
     def forget(self, call: Exchange) -> None:
-        """Detaches a call whose stream is over."""
+        """Marks a call as ended and detaches it from its HTTP/2 stream, which has closed."""
         call.over = True
         assert call.stream is not None, "it was sent on this connection"
         call.stream.call = None
@@ -139,7 +143,9 @@ class ConnectionState:
         self.waiting_ns = now_ns if self.http2.streams else None
 
     def data_to_send(self) -> bytes:
-        """The next bytes for the socket; empty if there are none. From now on they count as sent."""
+        """Removes and returns the next bytes for the socket, or `b""` if there are none. Their requests count as sent
+        from now on.
+        """
         sender = self.http2.sender
         data = sender.data_to_send()
         if data:
@@ -156,7 +162,8 @@ class ConnectionState:
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def check_silence(self, now_ns: int) -> float | None:
-        """Sends a PING or gives the connection up, if either is due. Bytes that have arrived must be received first.
+        """Sends a PING if the node has been quiet for too long, and fails the calls if the PING is overdue. The caller
+        must first pass all bytes that have arrived to `receive`.
 
         Returns the seconds until the next check, or None if nothing is expected from the node.
         """

@@ -176,9 +176,10 @@ class Course:
         return reason == SessionExpired.reason
 
     def pause_after(self, failure: CallFailure, *, at_once: bool) -> float | None:
-        """How many seconds to wait before the next attempt; None where there is no time for one, or no use in one.
+        """Returns the seconds to wait before the next attempt, or None if the deadline is too near or every endpoint
+        has failed authentication.
 
-        `at_once`: the next attempt goes elsewhere.
+        `at_once` says that the next attempt goes to another endpoint; the first such retry needs no pause.
         """
         if self._unauthenticated_at().issuperset(self._core.options.endpoints):
             return None
@@ -235,7 +236,8 @@ class Course:
         return error
 
     def _unauthenticated_at(self) -> set[str]:
-        """The endpoints at which a certificate was refused, if no node has ever served this client.
+        """Returns the endpoints at which a certificate was refused, or an empty set if a node has ever served this
+        client.
 
         A client that has been served goes on trying: it may have open connections, and certificates may be in renewal.
         """

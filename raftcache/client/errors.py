@@ -41,7 +41,9 @@ class ConditionFailed(RaftCacheError):
 
 
 class LockHeld(RaftCacheError):
-    """Somebody else held the lock for all of `wait`, or the caller holds it already. `holder` is who held it last."""
+    """The lock was not acquired: somebody else held it for all of `wait`, or the caller holds it already. `holder` is
+    its last known holder.
+    """
 
     reason = "LOCK_HELD"
     definite = True

@@ -109,7 +109,8 @@ def failure_of_status(endpoint: str, code: int, message: str, details: bytes) ->
 
 
 def never_sent(endpoint: str, why: str) -> CallFailure:
-    """There is no connection, or it broke before the first byte of the request was handed to it.
+    """Returns the definite failure of a call that had no connection, or whose connection broke before any byte of the
+    request was sent.
 
     The error is `Unauthenticated` if one side has refused the other's certificate. Another endpoint may still accept it.
     """

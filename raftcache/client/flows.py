@@ -130,7 +130,9 @@ def perform(
 def next_call(
     core: Core, course: Course, method: Method, message: Any, shard: int, *, writes: bool, stale: bool = False
 ) -> ClientCall:
-    """The next request, for the endpoint that should serve `shard`."""
+    """Picks the endpoint that should serve `shard`, records it in `course`, and returns the next attempt of the
+    call.
+    """
     course.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
     return attempt(core, course, course.endpoint, method, message, (shard,) if writes else ())
 
@@ -138,7 +140,9 @@ def next_call(
 def attempt(
     core: Core, course: Course, endpoint: str, method: Method, message: Any, written: Collection[int]
 ) -> ClientCall:
-    """One attempt on `endpoint`. `written` has the shards to which it writes, and is empty for a read."""
+    """Begins an attempt of a call, and returns the request to send to `endpoint`. `written` has the shards that it
+    writes to, and is empty for a read.
+    """
     routes = core.routes
     seconds = course.seconds_of_attempt(writes=bool(written))
     call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_others)

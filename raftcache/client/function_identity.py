@@ -25,7 +25,7 @@ from raftcache.client.module_names import module_name
 
 @dataclass(frozen=True, slots=True)
 class _Definition:
-    """What tells a function from others of its name in this process."""
+    """The properties that distinguish a function from other functions of the same name in this process."""
 
     file: str
     module_load: tuple[object, object]
@@ -34,7 +34,9 @@ class _Definition:
     """The code and the captured variables of the function and of its wrappers."""
 
     def conflicts_with(self, other: "_Definition") -> bool:
-        """Whether the two may return different results. A module that was loaded again replaces its earlier functions."""
+        """Returns whether the two functions may give different results. A function of a reloaded module replaces the
+        earlier one without a conflict.
+        """
         if self.file != other.file:
             return True
         if any(own is not others for own, others in zip(self.module_load, other.module_load, strict=True)):
@@ -47,7 +49,8 @@ _DEFINITIONS: dict[tuple[Hashable, str, bytes], _Definition] = {}
 
 
 def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
-    """Returns the beginning of the name and of the variant of each call of `function`.
+    """Registers `function`, and returns the prefixes of the name and of the variant in the `CallKey` of each of its
+    calls.
 
     Functions with an equal `key_space` store their results in the same cluster and namespace.
 
@@ -97,7 +100,11 @@ def _parts(function: Any, inner: FunctionType) -> list[object]:
 
 
 def _captured(function: FunctionType) -> list[object]:
-    """Returns the values of the variables that a closure captures, apart from its own name. An unassigned one is its cell."""
+    """Returns the values of the variables that the closure `function` captures.
+
+    For a variable that is not assigned yet, the list has its cell object instead. If that variable is the function's
+    own name, it is left out.
+    """
     values = []
     for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:

@@ -52,17 +52,20 @@ OPTIONS: Final = (
 
 @dataclass(slots=True, eq=False)
 class _Entry:
-    """One channel of the pool."""
+    """A grpcio channel in the pool, with its number of users and the time since which it has not answered."""
 
     channel: Any
     users: int = 0
-    """Calls and streams that are under way on it."""
+    """The number of calls and streams that are using the channel."""
     unanswered_ns: int | None = None
-    """When the first call began that timed out, if no call has been answered since."""
+    """The start time of the first call that timed out since the last answer, or None if there was no such call."""
 
 
 class ChannelPool:
-    """The channels of one client. Safe with threads. It closes none itself, because closing one of grpc.aio must be awaited."""
+    """The grpcio channels of one client, at most one current channel per endpoint and library. The pool is thread-safe.
+
+    It returns channels to its caller for closing, because closing a channel of grpc.aio must be awaited.
+    """
 
     def __init__(self, tls: Tls | None) -> None:
         self._tls = tls
@@ -76,7 +79,11 @@ class ChannelPool:
         self.closed = False
 
     def use(self, endpoint: str, library: Any = grpc) -> ChannelUse:
-        """The channel to `endpoint` for one call or stream, until the end of a `with` block. Raises: `ConfigError`, `ClientClosed`."""
+        """Returns a context manager that reserves the channel to `endpoint` for one call or stream. The channel is
+        created on first use.
+
+        Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed`.
+        """
         with self._lock:
             if self.closed:
                 raise ClientClosed("the client is closed")
@@ -87,7 +94,7 @@ class ChannelPool:
         return ChannelUse(self, entry, endpoint, self._clock.monotonic_ns())
 
     def take_retired(self) -> list[Any]:
-        """The replaced channels that nobody uses any more. The caller closes them."""
+        """Removes and returns the replaced channels that no call uses any more. The caller must close them."""
         if not self._retired:
             return []
         with self._lock:
@@ -103,7 +110,11 @@ class ChannelPool:
         return [entry.channel for entry in entries]
 
     def release(self, entry: _Entry, failure: CallFailure | None, began_ns: int) -> None:
-        """Ends the use of a channel that began at `began_ns`, and replaces the channels that `failure` discredits."""
+        """Ends a use of a channel that began at `began_ns`. `failure` is None if the call succeeded.
+
+        If the failure shows that the channel is dead, this channel and all idle ones are replaced. If the endpoint is
+        unreachable and the TLS files have changed, all channels are replaced.
+        """
         with self._lock:
             entry.users -= 1
             if failure is None or not (failure.timed_out or failure.unreachable):
@@ -135,7 +146,9 @@ class ChannelPool:
 
 
 class ChannelUse:
-    """One call's or stream's use of a channel. A context manager."""
+    """A context manager that reserves a grpcio channel for one call or stream, and reports the outcome to the pool on
+    exit.
+    """
 
     __slots__ = ("_began_ns", "_endpoint", "_entry", "_failure", "_pool", "channel")
 
@@ -148,7 +161,9 @@ class ChannelUse:
         self._failure: CallFailure | None = None
 
     def failed(self, call: Any) -> CallFailure:
-        """Records and returns what the status of grpcio's failed `call` means."""
+        """Translates the status of a failed grpcio call into a `CallFailure`, keeps that for the pool, and returns
+        it.
+        """
         self._failure = failure_of(self._endpoint, call)
         return self._failure
 

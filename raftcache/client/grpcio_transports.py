@@ -1,4 +1,4 @@
-"""Calls and streams by gRPC's own library: `transport="grpcio"`.
+"""The client transports that use the grpcio library, selected by `transport="grpcio"`.
 
 `GrpcioTransport` blocks in grpcio's API for threads. `GrpcioAsyncTransport` makes single calls with grpc.aio, which takes half the CPU
 time, and everything else through `GrpcioChannels`. `grpcio_pool` has the channels of both.
@@ -32,7 +32,7 @@ UNREAD_MESSAGES_MAX: Final = 64
 
 
 class GrpcioTransport:
-    """The channels of one `Client`. Is a `SyncTransport`, safe with threads."""
+    """The thread-safe `SyncTransport` that makes the calls of one `Client` through grpcio."""
 
     def __init__(self, options: Options) -> None:
         self._pool = ChannelPool(options.tls)
@@ -69,7 +69,10 @@ class GrpcioTransport:
             channel.close()
 
     def _start(self, call: ClientCall, stack: ExitStack) -> tuple[ChannelUse, Any] | None:
-        """The call's channel and future, which end with `stack`; None if the client is closed."""
+        """Starts a call and returns its channel reservation and its future, or None if the client is closed.
+
+        Closing `stack` cancels the future and releases the channel.
+        """
         try:
             use = stack.enter_context(self._pool.use(call.endpoint))
             method = use.channel.unary_unary(call.method.path)
@@ -89,7 +92,9 @@ class GrpcioTransport:
 
 
 def _outcome_of(call: ClientCall, use: ChannelUse, future: Any, run: RunFlow | None) -> Outcome:
-    """Waits for a call's future, and runs its `recheck` while it is slow."""
+    """Waits for a call's future, and returns the response bytes or a `CallFailure`. While the call is slow, its
+    `recheck` may cancel it.
+    """
     seconds = RECHECK_AFTER_SECONDS
     while True:
         try:
@@ -105,7 +110,7 @@ def _outcome_of(call: ClientCall, use: ChannelUse, future: Any, run: RunFlow | N
 
 
 class GrpcioChannels:
-    """The channels of one `AsyncClient`. Is a `Channels`."""
+    """The implementation of `Channels` that makes the calls and streams of one `AsyncClient` through grpcio."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -185,13 +190,16 @@ class GrpcioAsyncTransport(AsyncTransport):
 
 
 class _Stream:
-    """One stream. A thread of gRPC's sends what is queued; one of ours reads, because grpcio blocks there.
+    """A bidirectional grpcio stream. A thread of grpcio sends the queued messages, and a thread of this class does the
+    blocking reads.
 
-    Caveat: a writer never waits for the node. What may be queued is for the user to bound, as a pipeline's window does.
+    Caveat: writing never waits for the node. The caller must bound what it queues, as a pipeline's window does.
     """
 
     def __init__(self, use: ChannelUse, path: str, cluster: str, deliver: Callable[[bytes | None], None]) -> None:
-        """`deliver` is called in the reading thread with each message, and with None at the end."""
+        """Opens the stream. The reading thread calls `deliver` with each message, and with None when the stream
+        ends.
+        """
         self.failure: CallFailure | None = None
         self._process_id = os.getpid()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
@@ -226,7 +234,7 @@ class _Stream:
 
 
 class _SyncStream(_Stream):
-    """Is a `SyncByteStream`."""
+    """A `SyncByteStream` over grpcio, for threads."""
 
     def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
         self._responses: SimpleQueue[bytes | None] = SimpleQueue()
@@ -250,7 +258,7 @@ class _SyncStream(_Stream):
 
 
 class _AsyncStream(_Stream):
-    """Is a `ByteStream`."""
+    """A `ByteStream` over grpcio, for asyncio."""
 
     def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
         self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()

@@ -72,7 +72,9 @@ class LeaseContext(Generic[Held]):
         self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        """Decorates a plain function. Raises: `TypeError` for a function whose body runs after its call has returned."""
+        """Wraps `function` so that each call holds the lease or lock. Raises: `TypeError` for a generator or coroutine
+        function.
+        """
         _check_decorated(function, is_async=False)
 
         @functools.wraps(function)
@@ -88,7 +90,10 @@ class LeaseContext(Generic[Held]):
 
     @contextmanager
     def _hold(self, *, ensure: bool) -> Iterator[Held]:
-        """Acquires, renews and releases a new lease. With `ensure`, a block that ends normally raises if it has lost the lease."""
+        """Acquires a new lease or lock, renews it during a `with` block, and releases it afterwards.
+
+        With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
+        """
         driver = self._here()
         held = self._new(driver.core, threading.Event())
         keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
@@ -131,7 +136,9 @@ class AsyncLeaseContext(Generic[Held]):
         await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        """Decorates a coroutine function. Raises: `TypeError` for any other function."""
+        """Wraps a coroutine function so that each call holds the lease or lock. Raises: `TypeError` for any other
+        function.
+        """
         _check_decorated(function, is_async=True)
 
         @functools.wraps(function)
@@ -143,7 +150,10 @@ class AsyncLeaseContext(Generic[Held]):
 
     @asynccontextmanager
     async def _hold(self, *, ensure: bool) -> AsyncIterator[Held]:
-        """Acquires, renews and releases a new lease. With `ensure`, a block that ends normally raises if it has lost the lease."""
+        """Acquires a new lease or lock, renews it during an `async with` block, and releases it afterwards.
+
+        With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
+        """
         driver = self._here()
         held = self._new(driver.core, asyncio.Event())
         try:
@@ -173,7 +183,7 @@ class _Block(Generic[T]):
 
 
 class _OpenBlocks(Generic[T]):
-    """The blocks of one context that have not ended yet.
+    """The `with` blocks of one lease context that were entered and not yet left.
 
     Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame, even in a
     generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or task.
@@ -187,7 +197,10 @@ class _OpenBlocks(Generic[T]):
         self._blocks.append(_Block(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:
-        """Removes the block that is ending, and returns its manager. Raises: `RuntimeError` if that could be any of several."""
+        """Removes the block that `frame` or the thread or task `owner` entered last, and returns its context manager.
+
+        Raises: `RuntimeError` if neither has entered a block, unless exactly one block is open.
+        """
         blocks = self._blocks.copy()
         own = [each for each in blocks if each.frame is frame] or [each for each in blocks if each.owner == owner]
         if not own and len(blocks) != 1:
@@ -199,7 +212,10 @@ class _OpenBlocks(Generic[T]):
 
 @contextmanager
 def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
-    """Surrounds the acquisition of `wanted`. Raises: `LockHeld` if it is a lock that the thread or task `owner` holds already."""
+    """Wraps the acquisition of `wanted`, and records a lock as held by the thread or task `owner` afterwards.
+
+    Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
+    """
     # A task inherits the context of its creator, and may wait for the creator's lock.
     held = [(owner, lock) for holder, lock in _HELD_LOCKS.get() if holder == owner and not lock.lost.is_set()]
     for _, lock in held:
@@ -210,7 +226,9 @@ def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
 
 
 def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
-    """Raises: `TypeError` unless the whole body of `function` would run while the lease is held."""
+    """Checks that the whole body of `function` would run while the lease is held. Raises: `TypeError` for a generator,
+    or if `is_async` does not match.
+    """
     for layer in (function, inspect.unwrap(function)):
         if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
             raise TypeError(
@@ -242,7 +260,8 @@ class Election:
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
     ) -> LeaseContext[Lock[threading.Event]]:
-        """Waits to be elected, and leads for a `with` block, or until `lost`. Leave the block to resign. Observers see `value`.
+        """Returns a context manager that waits until the caller is elected, and resigns at the end of the `with` block.
+        Leadership ends earlier if `lost` is set. Observers see `value`.
 
         Raises: `LockHeld` after `wait` seconds, or at once if this thread leads already.
         """

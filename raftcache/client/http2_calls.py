@@ -76,7 +76,7 @@ class Exchange:
         self.hurried = False
         """It fails if there is no connection soon: another endpoint can be asked."""
         self.grace_seconds = 0.0
-        """How long it goes on waiting after its connection has turned out to be silent."""
+        """How long the call keeps waiting after its connection has failed to answer a PING."""
         self.over = False
         self.tick = 0
         """When it is overdue; see `Deadlines`."""

@@ -1,4 +1,5 @@
-"""Connections to each endpoint, calls that wait for one, and deadlines: `transport="http2"`.
+"""The asyncio transport of `transport="http2"`: it connects to endpoints, queues calls that have no connection, and
+enforces deadlines.
 
     start ─► a connection with room ─► begin
        └── none: waiting ─► dial ─► begin, or `never_sent`
@@ -111,7 +112,9 @@ class Channel:
         tls: OfFiles[ssl.SSLContext] | None,
         on_silent: Callable[[], None],
     ) -> None:
-        """`on_silent` is called when one of its connections has fallen silent."""
+        """Creates the channel without connecting. `on_silent` is called when one of its connections fails to answer a
+        PING.
+        """
         self._report_silence = on_silent
         self.authority = endpoint
         self.scheme = "http" if tls is None else "https"
@@ -202,7 +205,9 @@ class Channel:
                 self._dial()
 
     def on_silent(self, connection: NodeConnection) -> None:
-        """A connection has not answered a PING, and takes no more calls."""
+        """Marks the endpoint as unresponsive because `connection` has not answered a PING, and stops using that
+        connection.
+        """
         self._history.unresponsive = True
         self.on_leaving(connection)
         self._report_silence()

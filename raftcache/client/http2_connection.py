@@ -1,4 +1,4 @@
-"""One connection to a node on an event loop: between asyncio's transport and `ConnectionState`.
+"""One client connection on an event loop. It passes bytes between asyncio's transport and `ConnectionState`.
 
 Rules of this file:
 - calls of one turn of the loop leave in one write, or in one for each `PIECES_MAX` of them;
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 KEEPALIVE_SECONDS: Final = 20.0
 """An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
 CHECK_DELAY_SECONDS: Final = 0.01
-"""Between the timer and its check. The loop reads its sockets meanwhile: if it was blocked, the answer to a PING may lie there."""
+"""The delay between the timer and the check for silence. The event loop reads its sockets meanwhile, because the answer
+to a PING may be waiting there if the loop was blocked."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """Bytes that asyncio's transport may hold before it pushes back: some ms of a gigabit link."""
 PIECES_MAX: Final = 32
@@ -64,7 +65,7 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
             self._write()
 
     def touch(self) -> None:
-        """Schedules a write for the end of this turn."""
+        """Schedules one write for all that is queued in this iteration of the event loop."""
         if not self._flushing:
             self._flushing = True
             self._loop.call_soon(self.flush)

@@ -8,7 +8,7 @@ from raftcache.client.stream_state import StreamState
 
 
 class Http2ByteStream(StreamState):
-    """One stream, used on the event loop of its connection by one task that writes and one that reads. Is a `ByteStream`."""
+    """A `ByteStream` over HTTP/2. One task may write and one may read, both on the event loop of its connection."""
 
     __slots__ = ("_reading", "_writing")
 

@@ -195,7 +195,10 @@ class Lock(Lease[Signal]):
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
 
     def check_not_blocking(self, wanted: Lease[Any]) -> None:
-        """Raises: `LockHeld` if `wanted`, which this lock's holder asks for, is the same lock of the same client."""
+        """Checks that the holder of this lock would not wait for itself by asking for `wanted`.
+
+        Raises: `LockHeld` if `wanted` is the same lock of the same client.
+        """
         if isinstance(wanted, Lock) and wanted._core is self._core and wanted._key == self._key:
             raise LockHeld(
                 f"this thread or task holds the lock {self._key!r} already, and a lock is not reentrant",

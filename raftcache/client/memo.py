@@ -1,4 +1,5 @@
-"""One result of a `cached` function in the cluster: who computes it, and whether it may be stored. Flows, see `steps`.
+"""Reads and stores one result of a `cached` function, and decides which caller computes it. The code is written as
+flows (see `steps`).
 
     {cached:KEY}           the result, its variant (see `cache_keys`), and its seal
     {cached:KEY}:VARIANT   the same for another variant than that of the first key, which is rare
@@ -57,7 +58,8 @@ TURNS_MAX = 2
 """Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
 
 _HEAD = Struct(">16s16sd?")
-"""Variant; seal; the last seconds of the TTL, in which the result is stale; whether it is None. The codec's bytes follow."""
+"""The header of a stored result: its variant, its seal, the final seconds of the TTL in which it is stale, and whether
+it is None. The encoded value follows."""
 _FORMAT = b"raftcache memo 2"
 """Goes into the seal, so results of another format are misses."""
 _CLAIMANTS: ContextVar[tuple["Memo", ...]] = ContextVar("raftcache_claimants", default=())
@@ -95,7 +97,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class _Lookup:
-    """What one look at the cluster has found."""
+    """The entries of a cached result and of its tags, as one lookup has read them from the cluster."""
 
     key: bytes
     """Where the result of this call's variant is stored."""
@@ -125,7 +127,8 @@ class Memo:
         """Revisions of the claims that it has waited for."""
 
     def look(self) -> Flow[Hit | None]:
-        """The result, after waiting for another caller if need be. None: this caller is to compute it.
+        """Returns the cached result, and waits for it if another caller is computing it. Returns None if this caller
+        must compute it.
 
         Raises: `CircuitOpen` during an outage.
         """
@@ -158,7 +161,9 @@ class Memo:
         yield from self._run(store)
 
     def release(self) -> Flow[None]:
-        """Ends this caller's leases, which lets the next caller compute. Where that fails, the claim becomes overdue by itself."""
+        """Revokes this caller's leases, so that the next caller may compute the result. Errors are ignored, because the
+        claim expires by itself.
+        """
         self._claim = None
         with suppress(RaftCacheError):
             if self._claim_lease:
@@ -173,7 +178,9 @@ class Memo:
             yield from run_operation(self._core, ops.delete(key), None)
 
     def _claims_key_of(self, other: "Memo") -> bool:
-        """Whether this call has the claim that `other` would wait for."""
+        """Returns whether this call is computing the result of the same key as `other`, so that `other` would wait for
+        it.
+        """
         return (
             bool(self._claim)
             and self._key == other._key
@@ -181,7 +188,7 @@ class Memo:
         )
 
     def _read(self) -> Flow[_Lookup]:
-        """Reads the result of this call's variant, and the tags."""
+        """Reads the stored result for this call's arguments, and the entries of its tags, from the cluster."""
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
         self._core.breaker.on_answer(self._shards())
         if entry is None or len(entry.value) < _HEAD.size or entry.value.startswith(self._variant):
@@ -204,7 +211,10 @@ class Memo:
         return Hit(value, fresh=entry.ttl > stale_seconds)
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
-        """Fails if another caller computes, or has stored a result since the lookup."""
+        """Tries to claim the right to compute the result, and returns whether that succeeded.
+
+        It returns False if another caller is computing, or has stored a result since the lookup `found`.
+        """
         held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
             self._turns.add(held.revision)
@@ -225,7 +235,10 @@ class Memo:
         return taken.succeeded
 
     def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
-        """Returns the token of each tag, given its entry as last read. Creates those that are absent, and lets all outlive the result."""
+        """Returns the random value (token) that is stored for each tag, given the tags' entries as last read.
+
+        It creates missing tokens, and extends the TTLs so that every token outlives the result.
+        """
         policy, tokens = self._policy, []
         needed = policy.compute_timeout + max(policy.ttl, policy.negative_ttl) + policy.stale_ttl
         ttl = needed + OVERDUE_SECONDS
@@ -246,7 +259,7 @@ class Memo:
         return self._send(grant_lease, key, min(ttl, SECONDS_MAX))
 
     def _run(self, operation: ops.Operation[T]) -> Flow[T]:
-        """Runs one operation by `_send`. A read is linearizable."""
+        """Runs one operation under the circuit breaker and returns its result. A read is linearizable."""
         return self._send(run_operation, operation, consistency="linearizable")
 
     def _send(self, request: Callable[..., Flow[T]], *args: object, **options: object) -> Flow[T]:

@@ -106,7 +106,9 @@ class Options:
 
 
 def metadata_of(cluster: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
-    """What every request says beside its message: its cluster and its trace context, if they are known, and how large an answer may be."""
+    """Returns the gRPC metadata of a request: the cluster id and the trace context unless they are empty, and the
+    maximum response size.
+    """
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
     traced = ((TRACEPARENT_FIELD.decode(), traceparent),) if traceparent else ()
     return (*meant, *traced, (REPLY_BYTES_FIELD.decode(), str(ANSWER_BYTES_MAX)))

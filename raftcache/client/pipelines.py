@@ -104,7 +104,7 @@ class Pipeline(PipelineMethods):
         return future
 
     def _write(self, state: "PipelineState[Future[Any]]") -> None:
-        """The thread that sends requests, and ends the stream when everything is answered."""
+        """Sends the pipeline's requests from the writing thread, and ends the stream when all are answered."""
         while True:
             with self._more:
                 while (request := state.next_request()) is None and not state.finished():
@@ -117,7 +117,9 @@ class Pipeline(PipelineMethods):
                 return
 
     def _read(self, state: "PipelineState[Future[Any]]") -> None:
-        """The thread that receives answers and settles futures, until the stream ends or an answer is overdue."""
+        """Receives responses in the reading thread and completes their futures, until the stream ends or a response is
+        overdue.
+        """
         failure: CallFailure | None = lost(state.endpoint, "the pipeline was ended")
         try:
             while (response := self._next_response(state)) is not None:
@@ -220,7 +222,10 @@ class AsyncPipeline(AsyncPipelineMethods):
 
 
 def _leave_if_failing(core: Core, state: PipelineState[Any]) -> None:
-    """Sends the next pipeline elsewhere if this one ended with failures. A node that is cut off still answers the ping that picks it."""
+    """Makes the next pipeline use another endpoint if this pipeline ended with failures.
+
+    A node that is cut off from the cluster still answers the ping by which a pipeline picks its endpoint.
+    """
     if state.failing:
         core.routes.on_not_leader(NO_SHARD, state.endpoint, "")
 

@@ -15,11 +15,12 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.v1 import shard_map_pb2
 
 ASK_SECONDS: Final = RECHECK_EVERY_SECONDS
-"""The timeout of the question. A node answers it from memory."""
+"""The timeout of the request that asks a node for the shards' leaders. The node answers it from memory."""
 
 
 def has_same_leaders(core: Core, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
-    """Whether the endpoint of `call` still knows the leaders that the write was sent to. True if it does not say.
+    """Asks the endpoint of a slow write whether the written shards still have the same leaders. Returns True if so, or
+    if it does not answer.
 
     `leaders` has the address of each written shard's leader at the time of sending, or None where that was not known.
     """

@@ -51,7 +51,10 @@ class DialHistory:
 
 
 def why_not_dialled(error: Exception, *, connected: bool) -> str:
-    """Why an attempt failed, in words for an operator. `connected`: it failed while it waited for the node's first SETTINGS."""
+    """Returns a message for an operator that says why an attempt to connect failed.
+
+    `connected` says that the socket was connected, and the failure came before the node's first SETTINGS frame.
+    """
     # Imported by the first failure: a command without TLS starts faster without them.
     import ssl
 

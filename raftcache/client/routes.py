@@ -1,4 +1,5 @@
-"""Which endpoint to ask: the shard map, what answers said about leaders, and which endpoints failed lately.
+"""Chooses the endpoint for a request from the shard map, the leader hints in responses, and the recent failures of
+endpoints.
 
 Rules of this file:
 - everything here is a hint. A wrong one costs a hop or a definite refusal, never a wrong answer;
@@ -25,8 +26,9 @@ from raftcache.v1 import shard_map_pb2, types_pb2
 AVOID_SECONDS = 1.0
 """About as long as a process takes to restart."""
 UNANSWERED_SECONDS = 1.75
-"""Longer than a transport needs to find a silent connection (1.5 s). A client that moved on earlier would try each of its dropped
-connections in turn, and never find that out."""
+"""How long attempts must time out on an endpoint before the client avoids it. A transport needs 1.5 s to detect a
+silent connection. A client that moved on earlier would try each of its dropped connections in turn, and never detect
+that."""
 
 NO_SHARD = -1
 
@@ -56,10 +58,13 @@ class LeaderReport:
 
     asked_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
-    """The answer. While the question is under way it is the answer before, if that is recent; else None."""
+    """The endpoint's shard map. While a request for it is in flight, this is the previous answer if that is recent, and
+    otherwise None."""
 
     def is_recent(self, now_ns: int) -> bool:
-        """Whether the question was asked after every write that is slow by now was sent."""
+        """Returns whether the report was requested recently enough to be newer than every write that counts as slow by
+        now.
+        """
         return now_ns - self.asked_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 

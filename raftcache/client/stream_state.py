@@ -43,7 +43,7 @@ class StreamState(Exchange):
         """The user has no more to send."""
 
     def on_readable(self) -> None:
-        """Called when `is_readable` may have become true."""
+        """Tells the subclass that a message may have arrived, or the stream may have ended."""
         raise NotImplementedError
 
     # --- What its user does -------------------------------------------------------------------------------------------
@@ -59,7 +59,7 @@ class StreamState(Exchange):
             self.connection.touch()
 
     def is_drained(self) -> bool:
-        """Whether all queued messages have left, or never will."""
+        """Returns whether all queued messages have been sent, or the stream has ended."""
         return self.over or (self.stream is not None and not self.stream.queue)
 
     def end(self) -> None:
@@ -76,7 +76,9 @@ class StreamState(Exchange):
         return bool(self._messages) or self._ended
 
     def take(self) -> bytes | None:
-        """The next message; None if there is none. Call `let_in` afterwards."""
+        """Removes and returns the next received message, or returns None if there is none. The caller must call
+        `let_in` afterwards.
+        """
         if not self._messages:
             return None
         message = self._messages.popleft()
@@ -84,7 +86,7 @@ class StreamState(Exchange):
         return message
 
     def let_in(self) -> None:
-        """Lets the node send more, unless too much is unread."""
+        """Extends the stream's flow-control window so that the node can send more, unless too many bytes are unread."""
         if not self.over and self._unread < UNREAD_BYTES_MAX and self.connection is not None:
             assert self.stream is not None, "what was read came on a stream"
             missing = self.reader.missing if self.reader is not None else 0

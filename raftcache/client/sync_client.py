@@ -118,7 +118,9 @@ class Client(SyncMethods, Configured):
         self.close()
 
     def _scan_pages(self, prefix: bytes | None) -> Iterator[list[Entry]]:
-        """`scan` page by page, for `raftcache export`, which must know when each entry was fetched."""
+        """Yields the entries of `scan` one fetched page at a time. `raftcache export` needs this to know when each
+        entry was read.
+        """
         from raftcache.client import calls
 
         driver = self._here()

@@ -37,7 +37,7 @@ def new_core(options: Options, new_waiter: Callable[[], Any], cluster: str) -> C
 
 
 class SyncByteStream(Protocol):
-    """Messages in both directions, for one thread that writes and one that reads. Any thread may cancel it."""
+    """A bidirectional stream of messages as bytes. One thread may write, one may read, and any thread may cancel it."""
 
     failure: CallFailure | None
     """Why the stream ended, after `read` has returned None; None if it ended well."""
@@ -55,7 +55,10 @@ class SyncByteStream(Protocol):
         ...
 
     def read(self, seconds: float) -> bytes | None:
-        """The next message; None if there are no more. Raises: `TimeoutError` after `seconds`, and may be called again."""
+        """Waits for the next message and returns it, or None if the stream has ended.
+
+        Raises: `TimeoutError` after `seconds`. The stream stays usable.
+        """
         ...
 
     def cancel(self, why: str) -> None:
@@ -75,7 +78,11 @@ class SyncTransport(Protocol):
         ...
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> SyncByteStream:
-        """Begins a stream of the method `path`, meant for `cluster`, without blocking. Raises: as `call`."""
+        """Opens a stream of the gRPC method `path` without blocking. `cluster` is the id of the cluster that the node
+        must belong to.
+
+        Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
+        """
         ...
 
     def close(self) -> None:
@@ -95,7 +102,7 @@ class SyncMessageStream(Generic[Request, Response]):
 
     @property
     def failure(self) -> CallFailure | None:
-        """Why the stream ended, after `read` has returned None; None if it ended well."""
+        """The reason why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
         return self._stream.failure
 
     def write(self, request: Request) -> None:
@@ -103,7 +110,11 @@ class SyncMessageStream(Generic[Request, Response]):
         self._stream.write(request.SerializeToString())
 
     def read(self, seconds: float) -> Response | None:
-        """The next message; None if there are no more. Raises: `TimeoutError` after `seconds`, and may be called again."""
+        """Waits for the next response and returns it, or None if the stream has ended. A malformed response cancels the
+        stream.
+
+        Raises: `TimeoutError` after `seconds`. The stream stays usable.
+        """
         data = self._stream.read(seconds)
         if data is not None:
             try:

@@ -1,4 +1,4 @@
-"""One watcher's stream, opened again and again: what `Watch` and `AsyncWatch` share.
+"""The stream behind `Watch` and `AsyncWatch`, which reconnects after a failure and resumes at the last position.
 
 Rules of this file:
 - it reads only while its user waits for news. So a slow user slows the node's sending, and nothing piles up here;
@@ -28,13 +28,15 @@ WATCH: Final = StreamMethod[WatchRequest, WatchResponse](f"{SERVICE}/Watch", Wat
 
 PROGRESS_MS: Final = 1000
 SILENCE_SECONDS: Final = 2.5
-"""Two progress marks are missing by then."""
+"""A watch stream that is silent for this long counts as dead, because two progress marks are missing by then."""
 RETRY_SECONDS: Final = 0.1
 """Between two streams: an election takes ten times as long."""
 
 
 class _Resumption:
-    """The decisions of one watcher: which responses are handed on, and when and where a new stream is opened."""
+    """The logic that both kinds of watch share: it decides which responses reach the user, and when and where to open a
+    new stream.
+    """
 
     def __init__(self, core: Core, create: WatchCreate, timeout: float) -> None:
         self._core = core
@@ -76,7 +78,12 @@ class _Resumption:
         self._failing_seconds += waited
 
     def _on_response(self, response: WatchResponse | None, ended_by: CallFailure | None) -> list[WatchResponse]:
-        """Takes what the stream gave: None at its end, with the reason `ended_by`. Returns the responses that are complete."""
+        """Processes the next response of the stream. `response` is None if the stream has ended, and `ended_by` then
+        says why.
+
+        Returns the responses up to the next resumable position, or an empty list if fragments are still missing or the
+        stream has ended.
+        """
         self._silent_seconds = 0.0
         if response is None:
             self._recover(ended_by or lost(self._endpoint, "the node ended the watch"))
@@ -124,7 +131,7 @@ class _Resumption:
 
 
 class ResumingStream(_Resumption):
-    """The stream of an `AsyncWatch`. Used by one task at a time."""
+    """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
     async def read(self, channels: Channels) -> list[WatchResponse]:
         """The responses up to the next position. Raises: `Compacted`, `Unavailable`, `ClientClosed`, the node's refusal."""
@@ -162,10 +169,12 @@ class ResumingStream(_Resumption):
 
 
 class SyncResumingStream(_Resumption):
-    """The stream of a `Watch`. One thread reads it; any may close it."""
+    """The stream of a `Watch`, which reconnects and resumes after a failure. One thread reads it, and any thread may
+    close it.
+    """
 
     def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
-        """The responses up to the next position.
+        """Blocks until the watch reaches its next resumable position, and returns the responses up to there.
 
         Raises: `TimeoutError` at `until`, in seconds of the client's clock; otherwise as `ResumingStream.read`.
         """
