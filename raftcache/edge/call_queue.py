@@ -1,4 +1,6 @@
-"""Unary calls on their way from a gRPC front to the handlers, which get as many in a turn of the event loop as its time allows."""
+"""Queues unary gRPC calls for the handlers, and limits the time that each iteration of the event loop spends on handing
+them over.
+"""
 
 from typing import Final
 
@@ -9,11 +11,14 @@ from raftcache.time_budget import TimeBudget
 
 CALLS_AT_ONCE: Final = 32
 BYTES_AT_ONCE: Final = 32 << 10
-"""The clock is read after so many calls, or bytes of their messages. The lists of one turn still share a log entry."""
+"""The queue checks its time budget after this many calls, or bytes of their messages. Calls that are handed over in one
+event loop iteration still share a log entry."""
 
 
 class CallQueue:
-    """The calls of one front that the handlers have not seen yet. `Clients.take` bounds their number and their bytes."""
+    """The unary calls that a gRPC server has received and not yet given to the handlers. `Clients.take` bounds their
+    number and bytes.
+    """
 
     def __init__(self, handlers: Handlers, clients: Clients, front: CallSink) -> None:
         self._handlers = handlers
@@ -25,11 +30,15 @@ class CallQueue:
         self._budget = TimeBudget(clients.clock)
 
     def calls_of(self, service: UnaryService) -> list[Call]:
-        """Returns the list to which the front appends the calls of this service. It is the same list for ever."""
+        """Returns the list to which the gRPC server appends the calls of this service. The list is never replaced, so
+        the caller may keep it.
+        """
         return self._calls[id(service)]
 
     def hand_over(self) -> bool:
-        """Gives the handlers the oldest calls, until this turn's time is spent. Returns whether calls are left for the next turn."""
+        """Gives the oldest calls to the handlers until the time budget of this event loop iteration is spent. Returns
+        whether calls are left.
+        """
         self._budget.restart()
         left = False
         for service, calls in self._calls.items():

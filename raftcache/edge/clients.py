@@ -31,7 +31,7 @@ BACKLOG: Final = 1_024
 REFUSED_AT_ONCE_MAX: Final = 32
 """Connections beyond a limit that are told so, for a second each. The rest is cut off."""
 SMALL_CALL_BYTES: Final = 16 << 10
-"""See `Clients.take`."""
+"""A call of at most this size may use the last eighth of the request memory, which larger calls may not."""
 AGE_SPREAD: Final = 16
 """Connections that began together end in as many groups, over a tenth of their age."""
 TLS_HANDSHAKES_MAX: Final = 48
@@ -135,7 +135,8 @@ class Clients:
         )
 
     def take(self, call: Call) -> Overloaded | None:
-        """Counts a unary call in `in_flight` and its message in `request_bytes`, or returns why it is refused.
+        """Admits a unary call: counts it in `in_flight` and its message in `request_bytes`, and returns None. Returns
+        the error if a limit refuses the call.
 
         The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all others.
         """
@@ -154,7 +155,9 @@ class Clients:
         return None
 
     def answered(self, call: Call) -> None:
-        """The handlers no longer hold the call's message. May be called again."""
+        """Subtracts the call's message from `request_bytes`, because the handlers no longer hold it. A second call does
+        nothing.
+        """
         self.request_bytes -= call.counted_bytes
         call.counted_bytes = 0
 

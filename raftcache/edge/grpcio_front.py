@@ -294,7 +294,7 @@ class GrpcioFront:
 
 
 class _Queued:
-    """The bytes that wait in the queues of all streams. Beyond the limit, the stream that holds most is ended."""
+    """Counts the unsent bytes of all streams. When they exceed `bytes_max`, the stream that holds the most is ended."""
 
     def __init__(self, bytes_max: int) -> None:
         self.by_stream: dict[_GrpcioStream, int] = {}
@@ -331,12 +331,12 @@ class _GrpcioStream:
             self._queued.charge(self, sum(map(len, messages)))
 
     def taken(self, size: int) -> None:
-        """grpcio has taken a message of so many bytes."""
+        """Subtracts a message of `size` bytes from the count of unsent bytes, because grpcio has taken it."""
         if not self._dropped:
             self._queued.charge(self, -size)
 
     def drop(self) -> None:
-        """Discards the messages that wait, and all later ones."""
+        """Discards the stream's unsent messages, and makes it discard all later ones."""
         if not self._dropped:
             self._dropped = True
             while not self.outgoing.empty():

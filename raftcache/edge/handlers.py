@@ -76,7 +76,7 @@ class Call:
     token: Any
     """The front's own."""
     counted_bytes: int = 0
-    """What it adds to `Clients.request_bytes`, until the handlers have answered it."""
+    """The bytes that this call adds to `Clients.request_bytes` until the handlers have answered it."""
 
 
 Answer = tuple[Call, bytes | Refusal]

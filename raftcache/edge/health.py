@@ -11,7 +11,8 @@ from raftcache.wire.grpc_wire import INVALID_ARGUMENT, NOT_FOUND
 
 SERVICE: Final = "grpc.health.v1.Health"
 REQUEST_BYTES_MAX: Final = 512
-"""A request holds the name of a service, which a refusal repeats and a watcher keeps."""
+"""The maximum size of a health request. It holds a service name, which a refusal repeats and a watcher keeps in
+memory."""
 LIVENESS: Final = "liveness"
 READINESS: Final = "readiness"
 """Names that can be asked for, beside "" and the services' own."""

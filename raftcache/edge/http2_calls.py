@@ -294,7 +294,7 @@ class StreamCall(Http2Call):
         self._closed = False
         """... and the handler knows."""
         self._deferred = False
-        """It waits in the queue of the front's time budget."""
+        """Whether this stream waits in the queue of the server's time budget."""
 
     def open(self) -> None:
         """Begins the stream."""

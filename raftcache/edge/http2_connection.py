@@ -55,7 +55,8 @@ UNSENT_BYTES_MAX: Final = 128 << 20
 """Answers that a client's windows or transport do not take. Four of the largest, as `limits.batch_reply_bytes_max` is by
 default."""
 SLICE_BYTES: Final = 32 << 10
-"""Parsed without a look at the clock. It holds a thousand small calls, or eight compressed messages of the largest size."""
+"""The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
+of the largest size."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """What the transport may hold before it pushes back: some ms of a gigabit link."""
 HOUSEKEEPING_NS: Final = 1 * NS_PER_SECOND
@@ -93,7 +94,7 @@ class Http2Connection(asyncio.Protocol):
         self._heard = False
         """Our SETTINGS wait for the client's first bytes: a Redis client could not read what follows them."""
         self._unparsed = b""
-        """What has arrived and waits for a later turn."""
+        """Received bytes that wait to be parsed in a later event loop iteration."""
         self._writable = True
         self._looked_ns = 0
         self._promised = 0
@@ -101,7 +102,7 @@ class Http2Connection(asyncio.Protocol):
         """Calls whose large messages wait for their turn."""
         self._ping_sent_ns = 0
         self._idle_at_farewell = False
-        """No call was open when we said goodbye."""
+        """Whether no call was open when the node sent GOAWAY."""
         self._farewell_ns = 0
         """When we said that we are leaving; 0: not yet."""
         self._accepting = True
@@ -386,8 +387,11 @@ class Http2Connection(asyncio.Protocol):
             self.flush()
 
     def _is_unattended(self, now_ns: int) -> bool:
-        """Whether the client has ignored our goodbye and has nothing left to receive. An idle connection in a blocking client's pool
-        is read by nobody, and a node that stops must not wait for it."""
+        """Returns whether the client was idle when the node sent GOAWAY, has not reacted for `FAREWELL_NS`, and has
+        nothing left to receive.
+
+        Nobody reads an idle connection in a blocking client's pool, so a node that is stopping must not wait for it.
+        """
         return (
             self._idle_at_farewell
             and self.now_ns <= self._farewell_ns < now_ns - FAREWELL_NS

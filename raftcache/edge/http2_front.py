@@ -49,7 +49,7 @@ class Http2Front:
         self.message_bytes_max = message_bytes_max
         self._queue = CallQueue(handlers, clients, self)
         self.budget = SharedBudget(self.clock, self._call_soon)
-        """The time of one turn for what all connections and streams have received."""
+        """The time that all connections and streams together may spend on received data in one event loop iteration."""
         self.routes = self._all_routes()
         self.no_route = Route("unknown")
 

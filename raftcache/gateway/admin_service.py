@@ -28,9 +28,11 @@ from raftcache.node.ops import Origin, Replicas
 SERVICE = "raftcache.admin.v1.AdminService"
 
 CALLS_AT_ONCE_MAX = 8
-"""Of one method. The calls that are in progress may all continue in one turn of the event loop, and take milliseconds each."""
+"""The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
+each takes milliseconds."""
 REQUEST_BYTES_MAX = 64 << 10
-"""Of every request but `RestoreKeys`. They hold names, addresses and reasons, and some of that is stored in the directory."""
+"""The maximum size of every admin request except `RestoreKeys`. Requests hold names, addresses and reasons, some of
+which are stored in the cluster metadata."""
 
 _ACTIONS = {
     admin_pb2.REPLICA_ACTION_ADD: "add",
@@ -43,7 +45,10 @@ AnyRequest = TypeVar("AnyRequest", bound=Message)
 
 
 class _Method(Generic[AnyRequest]):
-    """One method, from bytes to bytes. Is an `AwaitedMethod`. Calls beyond `CALLS_AT_ONCE_MAX` wait, in the order of their arrival."""
+    """An `AwaitedMethod` that parses an admin request, runs its handler and serializes the response.
+
+    Calls beyond `CALLS_AT_ONCE_MAX` wait in the order of their arrival.
+    """
 
     def __init__(
         self,

@@ -27,7 +27,8 @@ from raftcache.node.api import Reply
 from raftcache.v1 import kv_pb2
 
 RUNNER_SHARE: Final = 4
-"""One stream or batch parses no further while its operations in flight hold this part of `limits.in_flight_bytes_max`."""
+"""A stream or batch stops parsing while its operations in flight hold `limits.in_flight_bytes_max` divided by this
+number."""
 
 
 class Batch:
@@ -61,7 +62,8 @@ class Batch:
 
 
 _Token = tuple[Batch, kv_pb2.OperationResult, Operation, Slot, int]
-"""The token of a request: where its result goes, the operation, and the bytes that it is counted with."""
+"""What a request carries to its reply: its batch, the message for its result, its operation and slot, and the bytes
+that it is counted with."""
 
 
 class _Unread:
@@ -87,14 +89,17 @@ class BatchRunner:
         self._stopped = False
         self._unread: deque[_Unread] = deque()
         self._deferred = False
-        """Whether it waits in the queue of the gateway's time budget."""
+        """Whether this runner waits in the queue of the gateway's time budget."""
         self._request_bytes = 0
-        """Bytes of its operations that were checked and have no result yet."""
+        """The bytes of this runner's operations that were checked and have no result yet."""
         self.unfinished_bytes = 0
         """Bytes of values in incomplete answers."""
 
     def add(self, batch: Batch, operations: list[SentOperation], namespace: str, deadline_ns: int) -> None:
-        """Queues a batch; `flush` begins it. Every operation gets a result. Raises: `Overloaded`, and then queues nothing."""
+        """Queues the operations of a batch, which `flush` then starts. Every operation will get a result.
+
+        Raises: `Overloaded` if unfinished batches hold too much memory. Nothing is queued then.
+        """
         unfinished, bytes_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
         if unfinished.request_bytes and unfinished.request_bytes + batch.bytes > bytes_max:
             raise too_much_unfinished("batch", bytes_max)
@@ -104,7 +109,9 @@ class BatchRunner:
             self._unread.append(_Unread(batch, operations, namespace, deadline_ns))
 
     def flush(self) -> None:
-        """Hands the requests that are ready to the node. The owner is told of batches whose operations were all refused here."""
+        """Checks queued operations and submits them to the node. Batches whose operations were all refused are reported
+        as complete.
+        """
         self._go_on([])
 
     def _resume(self) -> None:
@@ -127,7 +134,11 @@ class BatchRunner:
             self._on_complete(complete)
 
     def _read_one(self, unread: _Unread, complete: list[Batch]) -> None:
-        """Gives the next operation a request, or its refusal as a result."""
+        """Parses and checks the next operation of a batch, and queues its request for the node.
+
+        If the operation is refused, the error becomes its result. The batch is appended to `complete` if that was its
+        last missing result.
+        """
         gateway, batch, item = self._gateway, unread.batch, unread.operations.popleft()
         unfinished, bytes_max = gateway.unfinished, gateway.settings.unfinished_bytes_max
         if not unread.operations:

@@ -51,10 +51,10 @@ class GatewaySettings:
 
 @dataclass(slots=True)
 class Unfinished:
-    """What the batches and scans of all callers hold in memory until they are answered."""
+    """Counts the memory that the unanswered batches and scans of all callers hold."""
 
     bytes: int = 0
-    """Bytes of the values in their incomplete answers."""
+    """The bytes of the values in incomplete answers."""
     request_bytes: int = 0
     """Bytes of the operations of batches that have no result yet, parsed or not."""
 
@@ -110,7 +110,9 @@ class Gateway:
         )
 
     def traceparent(self, peer: Peer) -> str:
-        """The W3C trace context in the caller's metadata, unchecked; empty if there is none or tracing is off."""
+        """Returns the W3C trace context from the caller's metadata without validating it, or "" if there is none or
+        tracing is off.
+        """
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
@@ -166,7 +168,9 @@ def _fields_of(method: str) -> Collection[str]:
 
 
 def too_much_unfinished(what: str, bytes_max: int) -> Overloaded:
-    """The error for a value or an operation that would have to wait in memory for the rest of its batch or scan."""
+    """Returns the error for a value or operation (`what`) that is refused because unfinished batches and scans hold
+    `bytes_max` bytes.
+    """
     return Overloaded(
         f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: ask for this {what} again later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},

@@ -14,10 +14,12 @@ from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.v1 import kv_pb2
 
 FIELDS_MAX: Final = 16_384
-"""Of one request or one operation of a batch, nested ones included. A transaction has about 1,800 with the default of
-`limits.transaction_operations_max`, and 14,000 with the highest value of that setting."""
+"""The maximum number of fields, nested ones included, in one request or one operation of a batch. A transaction has
+about 1,800 with the default of `limits.transaction_operations_max`, and 14,000 with the highest value of that
+setting."""
 UNCOUNTED_BYTES_MAX: Final = 2 * FIELDS_MAX
-"""A message of this size is parsed at once: only packed numbers take less than two bytes each."""
+"""A message up to this size is parsed without counting its fields, because only packed numbers take less than two bytes
+each."""
 
 _VARINT: Final = 0
 _FIXED64: Final = 1
@@ -43,9 +45,12 @@ def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage
 def parse_batch(
     from_string: Callable[[bytes], Any], data: bytes, operations_max: int
 ) -> tuple[Any, list[SentOperation]]:
-    """Returns a `BatchRequest` or `PipelineRequest`, and its operations. Only the second result is sure to hold the operations.
+    """Parses a `BatchRequest` or `PipelineRequest`, and returns `(request, operations)`.
 
-    If there are far more than `operations_max`, the list has only the first ones, but still more than that. Raises: as `parse`.
+    The operations of a large request are returned as unparsed bytes, and are missing from `request`. If there are far
+    more than `operations_max`, the list is cut, but stays longer than `operations_max`.
+
+    Raises: `InvalidRequest` if `data` is malformed; `BatchTooLarge` if it has too many other fields.
     """
     if len(data) <= UNCOUNTED_BYTES_MAX:
         request = parse(from_string, data)
@@ -67,7 +72,10 @@ def parse_batch(
 
 
 def _check_fields(descriptor: Any, data: bytes) -> None:
-    """Walks the message, and stops at the first field too many. Raises: `InvalidRequest`, `BatchTooLarge`."""
+    """Counts the fields of a serialized message, including nested ones, without parsing it.
+
+    Raises: `BatchTooLarge` if there are more than `FIELDS_MAX`; `InvalidRequest` if the message is malformed.
+    """
     count = 0
     messages: list[tuple[Any, int, int]] = [(descriptor, 0, len(data))]
     while messages:
@@ -104,7 +112,9 @@ def _field(data: bytes, at: int, message_end: int) -> tuple[int, int, int]:
 
 
 def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """Returns the number at `at`, and where it ends. Raises: `InvalidRequest`."""
+    """Decodes the varint at offset `at`, and returns `(value, offset after it)`. Raises: `InvalidRequest` if it is cut
+    short or too long.
+    """
     number = shift = 0
     while at < end and shift < 64:
         byte = data[at]

@@ -83,9 +83,13 @@ def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | No
 
 
 def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
-    """The puts of a `BatchRequest` that has nothing else, and at most `puts_max` of them.
+    """Decodes a serialized `BatchRequest` that consists only of simple puts with one TTL, without the protobuf library.
 
-    Most batches hold puts of one size: what stands before the key, and between key and value, is then the same each time.
+    Returns None if the request holds anything else, or more than `puts_max` puts. The caller then uses the general
+    parser.
+
+    Most batches hold puts of one size. The framing bytes around key and value then repeat, and are compared instead of
+    decoded.
     """
     keys: list[bytes] = []
     values: list[bytes] = []

@@ -79,7 +79,9 @@ class WatchStream:
 
     @property
     def has_room(self) -> bool:
-        """Whether its watchers take events. Those of a stream that is over take none while they wait to be ended."""
+        """Returns whether the stream accepts more events, which it does unless its send buffer is full or it has
+        ended.
+        """
         return not (self._full or self._over)
 
     def receive(self, messages: list[bytes]) -> None:

@@ -1,4 +1,5 @@
-"""The attempts that the courier has in flight, and the rule for giving one up before its deadline.
+"""Tracks the requests that the Redis ports have in flight to shard leaders (attempts), and gives up those that will get
+no answer.
 
 An attempt that only waits at a living leader is left alone, however long it waits: a second copy would make the leader's queue
 longer. An attempt is given up, and may then be sent again, in two cases:
@@ -23,15 +24,18 @@ if TYPE_CHECKING:
 CHECK_NS: Final = 100 * NS_PER_MS
 """The time between two checks of the attempts: one Raft tick."""
 SILENCE_NS: Final = 1_000 * NS_PER_MS
-"""About an election timeout. It is counted in checks, so a pause of this node itself does not count as silence."""
+"""How long a leader may answer nothing before attempts are given up: about an election timeout. It is counted in
+checks, so a pause of this node itself does not count as silence."""
 
 
 class Attempt:
-    """One request to a shard's leader, or one job, that has no answer yet."""
+    """One unanswered request to a shard's leader. It carries either one operation or a job (commands that the leader
+    runs atomically).
+    """
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
-        """What the courier has sent."""
+        """The courier's object to which the answer belongs."""
         self.shard = shard
         self.leader = leader
         """The node that led the shard when the attempt left; None while no leader is known."""
@@ -40,14 +44,18 @@ class Attempt:
         self.silent_ns = 0
         """How long the leader has been silent."""
         self.request: Request | None = None
-        """The request that this node has taken. None for a job, which goes through the relay."""
+        """The request that was submitted to this node. It is None for a job, which goes through the relay instead."""
 
 
 class Attempts:
-    """All attempts in flight at one node's Redis ports."""
+    """Tracks the unanswered requests from this node's Redis ports to shard leaders, and gives one up if its leader
+    changes or falls silent.
+    """
 
     def __init__(self, front: RedisFront, on_job_lost: Callable[[Attempt], None]) -> None:
-        """`on_job_lost` is called for a job that is given up. A request that is given up gets its error from the node."""
+        """Creates an empty tracker. `on_job_lost` is called when an attempt without a `request` is given up; the node
+        fails the other attempts itself.
+        """
         self._front = front
         self._on_job_lost = on_job_lost
         self._flying: dict[Attempt, None] = {}
@@ -58,11 +66,15 @@ class Attempts:
         self._checking = False
 
     def begin_turn(self) -> None:
-        """Forgets the leaders that were looked up for earlier attempts."""
+        """Clears the cache of shard leaders, so that the next attempts look them up again."""
         self._leaders.clear()
 
     def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Registers an attempt for work that began `waited_ns` ago. The older the work, the longer its leader may be silent."""
+        """Registers and returns an attempt to send `owner` to the leader of `shard`.
+
+        `waited_ns` is the time since the first attempt. The leader may be silent for half of that, and at least for
+        `SILENCE_NS`.
+        """
         attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_NS, waited_ns // 2))
         self._flying[attempt] = None
         if not self._checking:

@@ -15,11 +15,11 @@ from raftcache.ids import NodeId
 from raftcache.node.relay import Done, Relay
 
 Handler = Callable[[bytes, Done], None]
-"""What a node does with a message. It calls `Done` once, now or later."""
+"""A function that handles a message on a node. It calls its second argument once with the answer, now or later."""
 
 
 def at_once(answer: Callable[[bytes], bytes]) -> Handler:
-    """Returns the handler for a message that is answered in one short step."""
+    """Turns a function that returns its answer synchronously into a relay handler, which answers through a callback."""
     return lambda message, done: done(answer(message))
 
 
@@ -29,7 +29,9 @@ class Broadcast:
     def __init__(
         self, gateway: Gateway, relay: Relay, topic: bytes, handler: Handler, patience_ms: int = 2_000
     ) -> None:
-        """The default patience is well below clients' timeouts of 5 s."""
+        """Registers `handler` for the messages of `topic`. `patience_ms` is how long `ask` waits for a node; the
+        default is well below clients' timeouts of 5 s.
+        """
         self._gateway = gateway
         self._relay = relay
         self._topic = topic
@@ -38,7 +40,13 @@ class Broadcast:
         relay.handlers[topic] = handler
 
     def ask(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
-        """`done` gets the answers that came, now or later. Raises: see `Relay.require_cluster`."""
+        """Sends `message` to every node, this one included, and calls `done` once with the answers by node id.
+
+        Nodes that fail or time out are missing from the answers. A node that timed out before is not waited for until
+        it answers again.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
+        """
         self._relay.require_cluster()
         clock, table = self._gateway.clock, self._gateway.routes.table()
         nodes = {each.node for each in table.nodes} | {table.this_node}

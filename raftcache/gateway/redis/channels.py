@@ -1,4 +1,4 @@
-"""Who on this node has subscribed to what, and the way of a message to them.
+"""Keeps the pub/sub subscriptions of this node's clients, and delivers published messages to them.
 
 Rules of this file:
 - messages do not pass the log. Each goes to all nodes, at most once, also that of a shard channel: so no subscription has to move
@@ -60,7 +60,8 @@ class Channels:
         self._audiences: dict[bytes, dict[bytes, dict[Client, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
         self._front = front
         self._patterns: dict[int, dict[bytes, dict[bytes, Pattern]]] = {}
-        """By the length of their `prefix`, by that prefix, and by their text. A channel is matched only against its own prefixes."""
+        """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
+        channel is matched only against the patterns whose prefix it begins with."""
         self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
         """Deliveries with their bytes and callbacks. The first one is running."""
         self._queued_bytes = 0
@@ -91,7 +92,9 @@ class Channels:
             self._remove(client, kind, name)
 
     def forget(self, client: Client) -> None:
-        """Ends all its subscriptions. It gets no further message; the tables are cleaned in steps."""
+        """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
+        background.
+        """
         if client.subscriptions:
             subscriptions, client.subscriptions = client.subscriptions, {}
             _hold(client, -client.subscriptions_bytes)
@@ -128,7 +131,7 @@ class Channels:
         return len(self._audiences[kind])
 
     def survey(self, question: bytes, done: Done) -> None:
-        """Counts the subscribers of channels or patterns on this node.
+        """Counts the subscribers of channels or patterns on this node, and calls `done` with the answer.
 
         The question is a packed list of a kind, a pattern and, instead of it, names. The answer is `TOO_MANY`, or a packed list of
         pages. Each page is a packed list in which names and their numbers of subscribers alternate.
@@ -156,7 +159,8 @@ class Channels:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     def publish(self, messages: list[bytes], done: Callable[[int], None]) -> None:
-        """Sends messages to all nodes. Each is kind, channel and text, packed. `done` gets the number of receivers.
+        """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers. Each message
+        is a packed list of kind, channel and text.
 
         Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.ask`.
         """
@@ -190,7 +194,9 @@ class Channels:
         return b"%d" % receivers[0]
 
     def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
-        """Runs a delivery that holds `size` bytes, after all earlier ones. `done` is called as by `Pacer.run`."""
+        """Queues a generator that delivers messages and holds `size` bytes. It runs after all earlier ones, and `done`
+        gets its result or error.
+        """
         self._queue.append((delivery, size + DELIVERY_BYTES, done))
         self._count_queued(size + DELIVERY_BYTES)
         self._maybe_drain()
@@ -222,7 +228,10 @@ class Channels:
         self._front.gateway.unfinished.bytes += size
 
     def deliver(self, kind: bytes, channel: bytes, text: bytes, stem: bytes, receivers: list[int]) -> Steps:
-        """Sends a message to the subscribers here, and adds their number to `receivers[0]`. Only patterns that begin with `stem` count."""
+        """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
+
+        Pattern subscriptions get the message only if their pattern begins with `stem`.
+        """
         yield from self._tell(kind, channel, [kind + b"message", channel, text], receivers)
         for length in list(self._patterns) if kind == PLAIN else []:
             if length > len(channel):

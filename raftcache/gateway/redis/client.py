@@ -1,4 +1,4 @@
-"""One client: its state, what becomes of each of its commands, and their replies in order.
+"""The state of one Redis client: it dispatches the client's commands and returns their replies in order.
 
 Commands on keys run side by side, as far as `lanes` allows. Every other command runs alone: it waits for the replies before it, and
 the commands behind it wait for its reply. So it may change the client's state, and it sees the effect of all that came before.
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 AHEAD_BYTES_MAX: Final = 4 << 20
 """A client that holds more begins no command beside those in flight. A full batch of the gRPC front."""
 WRITE_BYTES_MAX: Final = 1 << 20
-"""No further reply joins a write to the socket that has so many bytes: joining copies them."""
+"""Replies are joined into one write to the socket only up to this size, because joining copies them."""
 
 
 class Answer:
@@ -178,7 +178,9 @@ class Client:
             self.settle(answer, encode(on_rejected(self, name, error), self.protocol))
 
     def _begin(self, call: Call, answer: Answer) -> Steps | None:
-        """Begins a checked command. Returns the steps that are left to do for that, if there are any."""
+        """Starts a validated command, or queues it inside MULTI. Returns a generator that the caller must run to finish
+        starting it, or None if nothing is left to do.
+        """
         command = call.command
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, answer)
@@ -306,7 +308,9 @@ class Client:
         self.connection.touch()
 
     def take_replies(self, now_ns: int) -> bytes:
-        """Returns the next replies that are ready, in order. `has_reply` says whether more are left."""
+        """Removes the next replies that are ready, and returns them in order as one byte string. `has_reply` says
+        whether more are ready.
+        """
         answers = self._answers
         replies: list[bytes] = []
         size = 0
@@ -324,7 +328,9 @@ class Client:
         return data
 
     def _count(self, answers: list[Answer], replies: list[bytes], now_ns: int) -> None:
-        """Tells the metrics and INFO's counters. Successes that are alike, as those of a pipeline are, take one call."""
+        """Records answered commands in the metrics and in INFO's counters. Successful commands with the name and start
+        time of the first are recorded together.
+        """
         on_ended, stats = self.front.clients.on_ended, self.front.stats
         first, alike = answers[0], 0
         for at, reply in enumerate(replies):

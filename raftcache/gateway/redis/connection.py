@@ -1,4 +1,5 @@
-"""One socket of a Redis port: reading, writing, memory, and the end.
+"""One connection to a Redis port: it reads commands, writes replies, accounts for their memory, and closes the
+socket.
 
 Rules of this file:
 - clients repeat what a closed connection left open. So a connection that is to end first answers all that it has received;
@@ -33,7 +34,7 @@ READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """Received while earlier commands run; the rest waits in the socket."""
 TURN_BYTES_MAX: Final = 256 << 10
 TURN_COMMANDS_MAX: Final = 256
-"""Parsed for one connection in a turn, empty ones included."""
+"""The maximum number of commands, empty ones included, that one connection parses in one event loop iteration."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
 """Reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed: 32 MiB, the largest receive buffer that Linux has by default."""
@@ -89,7 +90,7 @@ class RedisConnection(asyncio.Protocol):
         return self._transport is not None
 
     def unparsed_bytes(self) -> int:
-        """Returns the memory of what has been received and is no whole command yet, or waits for its turn."""
+        """Returns the bytes of memory that hold received input which has not been dispatched as commands yet."""
         return self._parser.held_bytes()
 
     def buffered_bytes(self) -> int:
@@ -148,7 +149,9 @@ class RedisConnection(asyncio.Protocol):
         self.touch()
 
     def _read_rest(self, transport: Any) -> None:
-        """Takes what the kernel received before the socket failed. The transport closes the socket only after `connection_lost`."""
+        """Feeds the parser the bytes that the kernel received before the socket failed. This works because the
+        transport closes the socket only after `connection_lost`.
+        """
         with suppress(OSError):
             tcp = transport.get_extra_info("socket")
             for _ in range(0 if tcp is None else LAST_READS_MAX):

@@ -1,4 +1,5 @@
-"""What Redis commands may cost. These limits apply to every command without any code of its own.
+"""Limits on the memory and work of Redis commands, which apply to every command without code of its own. A job is the
+commands of one slot that its leader runs atomically.
 
 - `Command.checked_keys` limits the arguments that one step handles (`table.STEP_ARGUMENTS_MAX`).
 - `Meter` charges a job for the keys and bytes that its commands read, write and return. Commands reach keys only through a `View`,
@@ -15,9 +16,10 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.replies import encode, encoded_bytes
 
 JOB_KEYS_MAX: Final = 5_000
-"""The different keys that one job may read, and that it may change. Every replica applies the job's commit in one step."""
+"""The maximum number of distinct keys that one job may read, and that it may change. Every replica applies the job's
+commit in one step."""
 JOB_ARGUMENTS_MAX: Final = 100_000
-"""The arguments of all commands of one job. A job is encoded and decoded in one step."""
+"""The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step."""
 COPIED_BYTES_MAX: Final = 1 << 30
 """The bytes of all values and replies that the commands of a job produce, also those that are overwritten later. Producing them
 takes about half a second, during which the other jobs of the slot wait."""
@@ -26,10 +28,14 @@ SHORT_REPLY_BYTES_MAX: Final = 256
 
 
 class Meter:
-    """The cost of one job at its leader. The memory that the job holds counts as `Gateway.unfinished` until `close`.
+    """Counts the bytes that one job reads, writes and returns, and enforces the limits on them. A job is the Redis
+    commands of one slot that its leader runs atomically.
 
-    The methods that charge raise `BatchTooLarge` if the job exceeds a limit of its own. They raise `Overloaded` if the job is a large
-    one and other requests already hold half of `limits.in_flight_bytes_max`: the other half stays free for small requests.
+    The job's memory is added to `Gateway.unfinished` until `close` is called.
+
+    `read`, `write` and `encode` raise `BatchTooLarge` if the job exceeds a per-job limit. They raise `Overloaded` if
+    the job is large and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is
+    kept for small requests.
     """
 
     def __init__(self, gateway: Gateway, request_bytes: int) -> None:
@@ -44,13 +50,18 @@ class Meter:
         gateway.unfinished.bytes += request_bytes
 
     def read(self, size: int) -> None:
-        """Charges for a key that was read from the shard, before the job keeps it."""
+        """Counts `size` bytes that were read from the shard. Call it before keeping them. Raises: `BatchTooLarge` or
+        `Overloaded` beyond a limit.
+        """
         self._read_bytes += size
         check_reply_bytes(self._read_bytes, self._gateway.settings.batch_reply_bytes_max)
         self._hold()
 
     def write(self, size: int, *, replaced: int) -> None:
-        """Charges for `size` bytes that are kept for the commit, in place of `replaced` bytes that were charged earlier."""
+        """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier.
+
+        Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
+        """
         self._written_bytes += size - replaced
         if self._written_bytes > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
             raise BatchTooLarge(
@@ -60,7 +71,12 @@ class Meter:
         self._hold()
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
-        """Charges for a reply, and only then encodes it. The job's own replies are `kept`; those that a script gets are not."""
+        """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
+
+        `kept` is true for a reply that is held for the client, and false for one that only a script sees.
+
+        Raises: `BatchTooLarge` or `Overloaded` beyond a limit, before anything is encoded.
+        """
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.settings.batch_reply_bytes_max)
         self._copy(size)
@@ -70,14 +86,16 @@ class Meter:
         return encode(reply, protocol)
 
     def restart(self, *, keep_reads: bool) -> None:
-        """Takes back the charges for commands that will run again."""
+        """Resets the counts because the commands will run again. With `keep_reads`, the bytes that were read stay
+        counted.
+        """
         self._written_bytes = self._reply_bytes = self._copied_bytes = 0
         if not keep_reads:
             self._read_bytes = 0
         self._settle(self._request_bytes + self._read_bytes)
 
     def close(self) -> None:
-        """Gives back all memory of the job."""
+        """Subtracts all bytes that this meter has added to `Gateway.unfinished`."""
         self._settle(0)
 
     def _copy(self, size: int) -> None:
@@ -100,14 +118,18 @@ class Meter:
 
 
 class ReplyRoom:
-    """Holds a reply that consists of many parts to `limits.batch_reply_bytes_max`."""
+    """Limits the total size of a reply that is assembled from many parts to `limits.batch_reply_bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._size = 0
 
     def fit(self, part: bytes, *, wrote: bool) -> bytes:
-        """Returns the encoded part, or an error reply in its place if it does not fit. `wrote` says that its command has had an effect."""
+        """Counts the encoded `part` and returns it, or returns an encoded error if it does not fit. Short parts always
+        fit.
+
+        `wrote` says that the part's command has taken effect; the error then does not claim that nothing happened.
+        """
         if len(part) <= SHORT_REPLY_BYTES_MAX:
             return part
         if self._size + len(part) <= self._bytes_max:
@@ -118,7 +140,9 @@ class ReplyRoom:
 
 
 def check_reply_bytes(size: int, bytes_max: int) -> None:
-    """Raises: `BatchTooLarge` if `size` bytes of values or replies are more than `limits.batch_reply_bytes_max`."""
+    """Raises `BatchTooLarge` if `size` bytes of values or replies exceed `bytes_max`, the value of
+    `limits.batch_reply_bytes_max`.
+    """
     if size > bytes_max:
         raise BatchTooLarge(
             f"it reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
@@ -126,7 +150,9 @@ def check_reply_bytes(size: int, bytes_max: int) -> None:
 
 
 def check_job(*, keys: int = 0, arguments: int = 0) -> None:
-    """Raises: `BatchTooLarge` if a job has too many different keys, or too many arguments."""
+    """Raises `BatchTooLarge` if the commands that run together on one slot have too many distinct keys or too many
+    arguments.
+    """
     if keys > JOB_KEYS_MAX:
         raise BatchTooLarge(f"a command, script or transaction may use {JOB_KEYS_MAX} keys of one slot: split it")
     if arguments > JOB_ARGUMENTS_MAX:

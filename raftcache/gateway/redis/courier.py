@@ -1,4 +1,5 @@
-"""Takes the work of all connections to the shards, exactly once.
+"""Sends the commands of all Redis connections to the shards' leaders, and retries them so that each write applies at
+most once.
 
 Rules of this file:
 - the work of one turn of the event loop is one list for the node; successive plain puts of a shard are one `PutMany`;
@@ -80,7 +81,7 @@ class Courier:
         self._due: list[Work] = []
         self._paused: list[Work] = []
         self._outlets: dict[tuple[ShardId, bool], Outlet] = {}
-        """By shard, and by `Work.small_reply`."""
+        """The queues of writes, by shard and by whether their replies are always small (`Work.small_reply`)."""
         self._backed_up: dict[Outlet, None] = {}
         """Those at which writes wait."""
         self._attempts = Attempts(front, self._on_job_lost)
@@ -94,7 +95,9 @@ class Courier:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Sends what can be sent, as far as the time budget allows."""
+        """Submits due retries and waiting writes to the node, once per event loop iteration. Writes beyond the time
+        budget wait for the next iteration.
+        """
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
         self._attempts.begin_turn()
@@ -180,14 +183,18 @@ class Courier:
         self._backed_up[outlet] = None
 
     def _refuse_overdue(self, outlet: Outlet) -> None:
-        """Refuses the writes that have found no room in three quarters of their time. Sent later, they would end as UNCERTAIN."""
+        """Fails the writes that have waited in `outlet` for three quarters of their timeout. If they were sent now,
+        they would probably end as UNCERTAIN.
+        """
         while outlet.waiting and self._now_ns - outlet.waiting[0].begun_ns > self._patience_ns * 3 // 4:
             work = outlet.waiting.popleft()
             work.client.lanes.give_up()
             self._fail(work, DeadlineExpired(f"too many earlier writes wait for shard {outlet.shard}"))
 
     def _number(self, outlet: Outlet, session: Session) -> None:
-        """Sends as many writes as the session has room for."""
+        """Gives waiting writes sequence numbers of `session` and sends them, until the session is full. Consecutive
+        plain puts are sent as one request.
+        """
         limits = self._gateway.kv_limits
         puts: _Puts | None = None
         while (work := outlet.take(session)) is not None:
@@ -223,7 +230,11 @@ class Courier:
         self._submit(Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _stamp(first), ordered=True), shard)
 
     def _submit(self, request: Request, shard: ShardId) -> None:
-        """Queues a request for the node. Its token becomes the owner of a new attempt, and the attempt becomes its token."""
+        """Queues a request for the node, and starts tracking it as an `Attempt`.
+
+        It replaces `request.token`, which identifies the reply, with the attempt. The original token is kept in
+        `Attempt.owner`.
+        """
         attempt = self._attempts.begin(request.token, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
         self._requests.append(request)

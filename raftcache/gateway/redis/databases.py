@@ -196,13 +196,15 @@ def _count(client: Client) -> Rounds:
 
 
 def count_keys(client: Client, namespace: int) -> Questions:
-    """Returns the round that counts a namespace in the shards of the client's port. `KeyCounts.add` takes its replies."""
+    """Returns a `(shard, CountKeys)` pair for each shard that the client's port serves. `KeyCounts.add` sums up the
+    replies.
+    """
     return [(shard, CountKeys(namespace)) for shard in shards_of(client)]
 
 
 @dataclass(slots=True)
 class KeyCounts:
-    """What several shards together hold of a namespace, and how many of its keys they have ever removed by themselves."""
+    """The keys and bytes of one namespace, and its expired and evicted keys so far, summed over several shards."""
 
     namespace: int
     keys: int = 0
@@ -212,7 +214,7 @@ class KeyCounts:
     evicted: int = 0
 
     def add(self, replies: list[Reply]) -> None:
-        """Adds the answers to `CountKeys`."""
+        """Adds the shards' replies to `CountKeys` to these totals."""
         for reply in replies:
             assert isinstance(reply.result, TransactionResult), f"a count was answered by {reply.result}"
             numbers = [each.value for each in reply.result.results if isinstance(each, IncrementResult)]

@@ -1,4 +1,4 @@
-"""Runs jobs at the leader of their slot.
+"""Runs jobs at the leader of their slot. A job is a list of Redis commands on one slot that run atomically.
 
     run the commands on a view ─► `Commit` ─► answer
       ▲    └ a key is unread ─► read ┐  └ conflict: forget all reads ┐
@@ -52,7 +52,8 @@ CONFLICTS_MAX: Final = 4
 READS_AT_ONCE_MAX: Final = 128
 """The keys that a job reads in one round. Values that arrive after the job has met a limit are dropped."""
 TURN_BYTES_MAX: Final = 4 << 20
-"""The answers that one turn makes. The limits on the memory of connections see them only between turns."""
+"""The maximum bytes of answers that one event loop iteration produces. The limits on the memory of connections are
+checked only between iterations."""
 JOB_OVERHEAD_BYTES: Final = 2048
 HOLD_NS: Final[int] = 500 * NS_PER_MS
 """The longest that other writes wait for a job: enough for a log entry, a read and the default `redis.script_cpu_ms`."""
@@ -93,7 +94,9 @@ class _Run:
         """Whether `computed` is a refusal."""
 
     def note(self, reply: object) -> None:
-        """Adds the reply of the next command. Raises: see `Meter`."""
+        """Encodes the reply of the next command and appends it to `replies`. Raises: `BatchTooLarge` or `Overloaded` if
+        it exceeds a memory limit.
+        """
         data = self.meter.encode(reply, self.job.protocol, kept=True)
         place, expected = len(self.replies), self.job.expected
         if place < len(expected) and _is_absence(data) and _is_absence(expected[place]):
@@ -119,7 +122,9 @@ class Executor:
         on_bug: Callable[[Exception], None],
         turn_ns: int,
     ) -> None:
-        """`schedule` asks for a call of `turn`. `turn_ns` is the time budget of each."""
+        """Creates an idle executor. It calls `schedule` when it needs a call of `turn`, which works for about `turn_ns`
+        nanoseconds at most.
+        """
         self._budget = TimeBudget(gateway.clock, turn_ns)
         self._gateway = gateway
         self._relay = relay
@@ -178,7 +183,10 @@ class Executor:
             self._finish(run, outcome)
 
     def _commit_refusal(self, run: _Run, refusal: InvalidRequest) -> None:
-        """Sends the refusal of a repeated job through the log, which answers with an earlier attempt if one has committed."""
+        """Commits the refusal of a retried job to the log instead of returning it directly.
+
+        If an earlier attempt of the job has committed, the session then answers with that attempt's result.
+        """
         job = run.job
         run.failure, run.refused = None, True
         run.computed = encode_outcome(Outcome([], [], error_text(refusal)))
@@ -216,7 +224,13 @@ class Executor:
             self._ask(run, key, Get(key, job.namespace), None)
 
     def _name_keys(self, run: _Run) -> bool:
-        """Adds the keys that the commands name to the unread ones. False: it goes on in a later turn."""
+        """Adds the keys in the commands' arguments to `run.unread`, unless they were read already.
+
+        Returns True when that is done, and False if the time budget is spent and it will continue in a later event loop
+        iteration.
+
+        Raises: `BatchTooLarge` if there are too many keys.
+        """
         commands = run.job.commands
         while run.named < len(commands):
             arguments = commands[run.named]
@@ -238,7 +252,12 @@ class Executor:
         return view
 
     def _run_commands(self, run: _Run, view: View) -> bool:
-        """Goes on with the job's commands. False: one of them answers later, or the rest runs in a later turn."""
+        """Runs the remaining commands of `run` on `view`. Returns True when all have run or one needs a key that is not
+        read yet.
+
+        Returns False if it will be called again later, because a command answers asynchronously or the time budget is
+        spent.
+        """
         while not view.unread and run.has_next_command():
             try:
                 reply = view.call(run.job.commands[len(run.replies)])

@@ -76,7 +76,7 @@ class RedisFront:
         self.arrived = 0
         """Connections since the start."""
         self.budget: TimeBudget = TimeBudget(gateway.clock, settings.turn_ns)
-        """For the turns of all connections."""
+        """The time that all connections together may use in one event loop iteration."""
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, clients.on_bug, settings.turn_ns)
         self._scheduled = False
         self._touched: list[RedisConnection] = []

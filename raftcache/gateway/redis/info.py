@@ -46,7 +46,9 @@ Fields = dict[str, object]
 
 
 class _Removals:
-    """The keys that have expired or were evicted, summed up so that a flush, which begins a new namespace, lowers neither count."""
+    """Running totals of expired and evicted keys for INFO. They never fall, although a flush begins a new namespace
+    whose counts start at 0.
+    """
 
     def __init__(self) -> None:
         self.expired = 0
@@ -70,12 +72,13 @@ class Info:
     def __init__(self) -> None:
         self._run_id = secrets.token_hex(20)
         self._removals = _Removals()
-        """For the standalone port. The cluster port counts the shards that the node leads, and those change."""
+        """The totals of expired and evicted keys for the standalone port. The cluster port has none, because it counts
+        the shards that the node leads, and those change."""
         self._peak_bytes: dict[str, int] = {}
         """The highest `used_memory` that was reported, by `Client.mode`."""
 
     def command(self) -> Command:
-        """Returns the entry for the front's table."""
+        """Returns the definition of INFO for the table of Redis commands."""
         return Command("info", -1, "loading stale", serve=self._serve)
 
     def _serve(self, client: Client, arguments: list[bytes]) -> object:
@@ -97,7 +100,9 @@ class Info:
         return Later(lambda done: Errand(client, count, partial(answer, done), patience_ms).attempt())
 
     def _reply(self, client: Client, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
-        """`counts` is by database, or None if the shards were not asked or did not answer."""
+        """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
+        the shards were not asked or did not answer.
+        """
         front, times = client.front, os.times()
         sections: dict[str, Fields] = {
             "Server": self._server(client),
@@ -214,7 +219,7 @@ def _commands(client: Client) -> Fields:
 
 
 def _sized(name: str, size: int) -> Fields:
-    """Returns a field of `size` bytes and its twin for people, such as `1.50M`."""
+    """Returns two INFO fields: `name` with `size` in bytes, and `name_human` with a readable form such as `1.50M`."""
     unit = min(5, max(0, size.bit_length() - 1) // 10)
     return {name: size, f"{name}_human": f"{size / (1 << 10 * unit):.2f}{'BKMGTP'[unit]}" if unit else f"{size}B"}
 

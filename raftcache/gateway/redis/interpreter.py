@@ -39,7 +39,7 @@ class Script:
 
     request: list[bytes]
     sender: int
-    """See `Job.sender`."""
+    """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
     """After this it does not begin, and is told to give up."""
     answer: Callable[[list[bytes]], list[bytes]]
@@ -61,7 +61,11 @@ class Interpreter:
         message_bytes_max: int,
         turn_ns: int = SLICE_NS,
     ) -> None:
-        """`schedule` asks for a call of `turn`, and `turn_ns` is its time budget. `message_bytes_max` limits what a script passes to a command or returns."""
+        """Creates the interpreter without starting its process.
+
+        It calls `schedule` when it needs a call of `turn`, whose time budget is `turn_ns` nanoseconds.
+        `message_bytes_max` limits what a script passes to a command or returns.
+        """
         self._clock = clock
         self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))
         self._schedule = schedule
@@ -71,7 +75,8 @@ class Interpreter:
         self._message_bytes_max = message_bytes_max
         self._child: Child | None = None
         self._scripts: OrderedDict[int, deque[Script]] = OrderedDict()
-        """By sender, in the order of the senders' turns. They are bounded by the requests that wait for them."""
+        """The waiting scripts by client connection, in the order in which the connections are served. The limit on
+        waiting requests bounds their number."""
         self._begun = False
         """The process has the first of them."""
 

@@ -14,7 +14,7 @@ from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
 
 SETTING_PATTERN_BYTES_MAX: Final = 128
-"""CONFIG GET cuts longer patterns: several times the longest name of a setting."""
+"""CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 

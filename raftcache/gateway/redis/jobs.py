@@ -1,4 +1,5 @@
-"""A job: commands of one slot on their way to its leader, where they run atomically. Its answer is an `Outcome`.
+"""Encodes jobs and their outcomes. A job is a list of Redis commands on one slot, which the slot's leader runs
+atomically.
 
 Nodes of several releases exchange these bytes, and sessions keep answers: another format needs another topic.
 """
@@ -18,7 +19,7 @@ CONTENDED: Final = {"job": "contended"}
 """Metadata of the refusal of a job whose keys others kept changing."""
 
 JOB_HEAD_BYTES: Final = 512
-"""At least what a job, or its commit, takes without any command."""
+"""An upper bound on the bytes that an encoded job, or its commit, takes without any command."""
 
 _HEAD: Final = struct.Struct("<IHIBQ?QQQQ")
 _OUTCOME_HEAD: Final = struct.Struct("<III")
@@ -46,7 +47,9 @@ class Job:
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of a job."""
+    """The result of running the commands of one slot at its leader: their replies, or the reason why all were
+    refused.
+    """
 
     replies: list[bytes]
     """The encoded replies of the commands that ran."""
@@ -55,19 +58,19 @@ class Outcome:
     refusal: str = ""
     """If not empty, the text of an error reply: no attempt of the job has had an effect, and none will."""
     hits: int = 0
-    """Keys that reading commands have found; `misses` are those that they have not."""
+    """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
 
 
 def encode_outcome(outcome: Outcome) -> bytes:
-    """Returns the answer to a job."""
+    """Serializes an `Outcome` for the node that sent the commands."""
     head = _OUTCOME_HEAD.pack(len(outcome.replies), outcome.hits, outcome.misses)
     head += outcome.refusal.encode("utf-8", "surrogateescape")
     return pack([head, *outcome.replies, *outcome.messages])
 
 
 def decode_outcome(data: bytes) -> Outcome:
-    """The inverse of `encode_outcome`. Raises: `ValueError`, `struct.error`."""
+    """Parses the bytes that `encode_outcome` has made. Raises: `ValueError` or `struct.error` if they are malformed."""
     head, *parts = unpack(data)
     count, hits, misses = _OUTCOME_HEAD.unpack_from(head)
     refusal = head[_OUTCOME_HEAD.size :].decode("utf-8", "surrogateescape")
@@ -75,7 +78,8 @@ def decode_outcome(data: bytes) -> Outcome:
 
 
 def encode_job(job: Job, now_ns: int, bytes_max: int) -> bytes:
-    """Returns the job's message, in which the deadline travels as the time that is left.
+    """Serializes a job (the commands of one slot) for the slot's leader. The deadline is sent as the time that is left
+    after `now_ns`.
 
     Raises: `BatchTooLarge` if the job has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
     """
@@ -95,7 +99,7 @@ def encode_job(job: Job, now_ns: int, bytes_max: int) -> bytes:
 
 
 def command_bytes(arguments: list[bytes]) -> int:
-    """Returns the bytes that a command adds to an encoded job."""
+    """Returns the number of bytes that a command with these arguments adds to the result of `encode_job`."""
     return 4 + 4 * len(arguments) + sum(map(len, arguments))
 
 

@@ -74,7 +74,12 @@ class Keyspace:
         return b""
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
-        """Calls `done` when every later change will be delivered, or at the deadline. Raises: see `Relay.require_cluster`."""
+        """Starts watching all keys if necessary, and calls `done(None)` once every later change is sure to be
+        delivered.
+
+        If that is not so by the deadline, `done` gets an error. Raises: `Unavailable` if this node belongs to no
+        cluster.
+        """
         front = self._front
         front.relay.require_cluster()
         if self._position:

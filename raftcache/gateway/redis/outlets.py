@@ -25,7 +25,7 @@ deep queue waits in the outlet, where it can still be refused without effect."""
 
 
 class Outlet:
-    """The writes that wait for one session in one shard."""
+    """The queue of writes to one shard that wait for a sequence number of the session that deduplicates them."""
 
     def __init__(self, shard: ShardId, limits: KvLimits) -> None:
         self.shard = shard
@@ -39,14 +39,16 @@ class Outlet:
         """The size that the next reply is expected to have: the largest recent one."""
 
     def add(self, work: Work) -> None:
-        """Queues a write. One that was refused and is tried again gets its old place."""
+        """Queues a write in the order of start times, so that a retried write gets its old place."""
         if self.waiting and work.begun_ns < self.waiting[-1].begun_ns:
             insort(self.waiting, work, key=_begun_ns)
         else:
             self.waiting.append(work)
 
     def take(self, session: Session) -> Work | None:
-        """Returns the next write with a sequence number of `session`, or None if none waits or the session has no room."""
+        """Removes the oldest write, gives it the next sequence number of `session`, and returns it. Returns None if no
+        write waits or the session is full.
+        """
         unacknowledged, limits = session.next - session.first_unacked, self._limits
         if (
             not self.waiting
@@ -60,7 +62,9 @@ class Outlet:
         return work
 
     def note_reply(self, size: int) -> None:
-        """Notes the bytes of a reply that the session keeps. About a hundred small replies undo the effect of a large one."""
+        """Updates the expected reply size with a reply of `size` bytes. The estimate rises at once, and decays over
+        about a hundred small replies.
+        """
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 

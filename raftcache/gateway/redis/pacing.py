@@ -1,4 +1,4 @@
-"""Long work of the Redis ports, done in steps so that no turn of the event loop lasts long.
+"""Splits long work of the Redis ports into steps, so that no iteration (turn) of the event loop takes long.
 
 Work whose amount a client chooses is written as a generator that yields after each small step. `Pacer` runs it while the turn's time
 budget lasts, and goes on in later turns.
@@ -23,7 +23,9 @@ AT_ONCE_MAX: Final = 256
 
 
 class Pacer:
-    """Runs the `Steps` of one node, all within one time budget for each turn."""
+    """Runs generators (`Steps`) step by step. All share one time budget per event loop iteration, and continue in later
+    iterations when it is spent.
+    """
 
     def __init__(
         self,
@@ -36,7 +38,11 @@ class Pacer:
         self._on_bug = on_bug
 
     def run(self, steps: Steps, done: Callable[[object], None]) -> None:
-        """Runs `steps`, now or in later turns. `done` gets their result, or the `CommandError` or `RaftCacheError` that they raise."""
+        """Runs the generator `steps` to its end, over several event loop iterations if necessary.
+
+        It then calls `done` with the return value, or with the `CommandError` or `RaftCacheError` that the generator
+        raised.
+        """
         result: object
         try:
             while not self._budget.spent():
@@ -54,15 +60,19 @@ class Pacer:
         done(result)
 
     def start(self, steps: Steps) -> None:
-        """Runs steps whose result nobody waits for."""
+        """Runs the generator `steps` like `run`, and discards its result or error."""
         self.run(steps, _ignore)
 
     def later(self, steps: Steps) -> Later:
-        """Returns the reply of a command that `steps` compute."""
+        """Returns a deferred reply. When it is started, it runs the generator `steps` and answers with its return
+        value.
+        """
         return Later(partial(self.run, steps))
 
     def call(self, step: Callable[[], None]) -> None:
-        """Calls a single costly step: now if this turn has time left, else in a later turn."""
+        """Calls the slow function `step` now if this event loop iteration has time left, and otherwise in a later
+        one.
+        """
         if self._budget.spent():
             self._budget.defer(step)
         else:
@@ -70,7 +80,7 @@ class Pacer:
 
 
 def run_at_once(steps: Steps) -> None:
-    """Runs steps that are known to be few, without a pause."""
+    """Runs a generator to its end without a time budget. Use it only where the number of steps is known to be small."""
     for _ in steps:
         pass
 

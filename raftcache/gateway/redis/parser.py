@@ -13,11 +13,11 @@ from raftcache.gateway.redis.replies import CommandError, text
 LINE_BYTES_MAX: Final = 64 << 10
 """Of an inline command; as in Redis."""
 ARGUMENTS_MAX: Final = 200_001
-"""An MSET of 100,000 keys."""
+"""The maximum number of arguments of one command, its name included. It allows an MSET of 100,000 keys."""
 COMMAND_BYTES_MAX: Final = 64 << 20
 ARGUMENT_BYTES_MAX: Final = 20 << 20
-"""Above the largest value: a value that is merely too large gets its error on a connection that stays open. An argument is copied in
-one step."""
+"""The maximum size of one argument, which is copied in one step. It is above the largest value, so that a value that is
+merely too large gets an error on a connection that stays open."""
 STEP_ARGUMENTS: Final = 1024
 STEP_BYTES: Final = 1 << 20
 """After so many arguments or bytes of one command, `Parser.next` returns, so that its caller can look at the time budget."""

@@ -17,7 +17,7 @@ _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTAL
 
 
 def check_pattern(glob: bytes) -> None:
-    """Raises: `InvalidRequest` if the pattern is longer than `PATTERN_BYTES_MAX`."""
+    """Raises `InvalidRequest` if the glob pattern is longer than `PATTERN_BYTES_MAX` bytes."""
     if len(glob) > PATTERN_BYTES_MAX:
         raise refusal(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
 
@@ -26,7 +26,7 @@ class Pattern:
     """See the module."""
 
     def __init__(self, glob: bytes) -> None:
-        """Raises: `InvalidRequest` if the pattern is too long."""
+        """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is longer than `PATTERN_BYTES_MAX` bytes."""
         check_pattern(glob)
         self.glob = glob
         self.prefix: bytes = prefix_of(glob)
@@ -49,7 +49,9 @@ class Pattern:
 
 
 def prefix_of(glob: bytes) -> bytes:
-    """Returns what every name that matches the pattern begins with."""
+    """Returns the literal start of a glob pattern, up to its first special character. Every matching name begins with
+    it.
+    """
     return _SPECIAL.split(glob, maxsplit=1)[0]
 
 

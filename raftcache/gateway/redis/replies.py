@@ -30,16 +30,19 @@ _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
 
 
 class CommandError(Exception):
-    """An error reply that Redis gives too. Its text begins with the prefix. A command raises it before its first change.
+    """An error reply that Redis would give too. Its text begins with the error code, such as `ERR`. A command raises it
+    before it changes anything.
 
     As in Redis, it undoes nothing that the script or transaction did before. For an error that Redis does not have, see `refusal`.
     """
 
 
 def refusal(reply: str) -> InvalidRequest:
-    """Returns an error that a single Redis would not give, with `reply` as its text, prefix included.
+    """Returns an error for a request that a single Redis server would accept. `reply` is the whole text, including the
+    error code.
 
-    Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes the whole job in which it is raised.
+    Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes everything that
+    the script or transaction did in that slot.
     """
     return InvalidRequest(reply, metadata=_WORDED)
 
@@ -76,7 +79,7 @@ def encode(value: object, protocol: int) -> bytes:
 
 
 def encoded_bytes(value: object) -> int:
-    """Returns about how long `encode(value)` is, without copying any value."""
+    """Estimates the length of `encode(value)` in bytes, without copying any value."""
     if isinstance(value, bytes):
         return len(value) + _HEAD_BYTES
     if isinstance(value, Encoded):

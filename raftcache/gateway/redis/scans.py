@@ -67,7 +67,9 @@ def _page_keys(pattern: Pattern) -> int:
 
 
 def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
-    """No other valid argument is as long as a pattern may be."""
+    """Raises `InvalidRequest` if a pattern among the arguments is too long. It checks the longest argument, because no
+    other valid argument reaches that limit.
+    """
     check_pattern(max(arguments, key=len))
 
 

@@ -51,7 +51,9 @@ class _Calls:
         self._refusal: RaftCacheError | None = None
 
     def end(self, done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
-        """Passes the script's outcome to `done`, or the first refusal that the script has met."""
+        """Calls `done` with the first refusal that one of the script's commands met, or with the script's `outcome` if
+        there was none.
+        """
         done(self._refusal or outcome)
 
     def answer(self, question: list[bytes]) -> list[bytes]:

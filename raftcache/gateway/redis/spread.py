@@ -44,25 +44,26 @@ def slots_of(calls: list[Call]) -> set[Slot]:
 
 
 class SlotSizes:
-    """An estimate of what commands will take of `limits.transaction_bytes_max` in each slot.
+    """Estimates, for each slot, how many bytes of `limits.transaction_bytes_max` a list of commands will use.
 
-    It covers the job and its commit as far as the arguments decide them, and errs on the high side. Stored values that the commands
-    return or extend are not known yet.
+    The estimate covers the request to the leader and the resulting log entry, and errs on the high side. It is made
+    from the arguments, so it leaves out stored values that the commands return or extend.
     """
 
     def __init__(self) -> None:
         self._bytes: dict[Slot, int] = {}
         self._keyless_bytes = JOB_HEAD_BYTES
-        """Scripts without keys may join any slot."""
+        """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any
+        slot."""
         self._key_bytes: dict[bytes, int] = {}
-        """What each key has added for its place in the commit, where it appears only once."""
+        """The bytes that were counted for each key's place in the commit, where a key appears only once."""
         self._keys: dict[Slot, int] = {}
-        """The number of different keys."""
+        """The number of distinct keys in each slot."""
         self._arguments: dict[Slot, int] = {}
         self._keyless_arguments = 0
 
     def add(self, call: Call) -> Steps:
-        """Counts a command on keys."""
+        """Adds the keys and arguments of one command to the estimates of their slots. It yields after each key."""
         command, arguments = call.command, call.arguments
         if not call.keys:
             self._keyless_bytes += command_bytes(arguments)
@@ -90,7 +91,7 @@ class SlotSizes:
         return set(self._bytes)
 
     def check(self, limits: KvLimits) -> None:
-        """Raises: `BatchTooLarge` if the commands of one slot may not fit."""
+        """Raises `BatchTooLarge` if the commands of any slot may exceed the limit on bytes, keys or arguments."""
         size, bytes_max = self._keyless_bytes + max(self._bytes.values(), default=0), limits.transaction_bytes_max
         if size > bytes_max:
             raise BatchTooLarge(
@@ -101,7 +102,11 @@ class SlotSizes:
 
 
 def check_split(call: Call, limits: KvLimits) -> Steps:
-    """Raises: `BatchTooLarge` if a write to several slots, such as an MSET, is too large for one of them."""
+    """Checks a write to several slots, such as an MSET, before any slot is written. It yields after each key that it
+    counts.
+
+    Raises: `BatchTooLarge` if the part for one of the slots is too large.
+    """
     overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
     if len(call.keys) > AT_ONCE_MAX or 2 * bytes_of(call.arguments) + overhead > limits.transaction_bytes_max:
         sizes = SlotSizes()
@@ -135,7 +140,7 @@ class Spread:
         self.failure: RaftCacheError | None = None
         """Of one of the slots."""
         self.replies: list[bytes] = []
-        """One for each call, when `done` is called."""
+        """The encoded reply of each command. The list is complete when `done` is called."""
         self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
         self._client = client
         self._calls = calls
@@ -146,7 +151,10 @@ class Spread:
         self._awaited = 0
 
     def start(self, expected: list[bytes] | None = None) -> Steps:
-        """Sends the calls to their slots. `expected` is as in `Job`, and only for calls of one slot."""
+        """Groups the commands by slot and sends each group to its leader, yielding between steps.
+
+        `expected` is passed on as `Job.expected`, and may be given only if all commands use one slot.
+        """
         shares: dict[Slot, _Share] = {}
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")

@@ -6,12 +6,13 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.kv.operations import Delete, GetResult, KeyOperation, Put, Result, WriteResult
 
 ERROR_PREFIXES_MAX: Final = 128
-"""Scripts can make up prefixes. Further ones count only in the total; Redis 7.4 has the same limit."""
+"""The maximum number of distinct error codes that are counted, because scripts can invent codes. Further ones count
+only in the total. Redis 7.4 has the same limit."""
 PREFIX_BYTES_MAX: Final = 32
 
 
 class CommandStats:
-    """The answered calls of one command."""
+    """The number of calls, the failures and the total duration of one Redis command, for INFO's `commandstats`."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -21,11 +22,11 @@ class CommandStats:
 
 
 class Stats:
-    """The counters of one node."""
+    """The counters of one node's Redis ports that INFO reports."""
 
     def __init__(self) -> None:
         self.hits = 0
-        """Keys that a reading command has found; `misses` are those that it has not."""
+        """The number of keys that reading commands found. `misses` counts those that they did not find."""
         self.misses = 0
         self.input_bytes = 0
         self.output_bytes = 0
@@ -35,14 +36,17 @@ class Stats:
         self.errors: dict[bytes, int] = {}
         """Error replies by their prefix."""
         self.commands: dict[str, CommandStats] = {}
-        """By `Command.method`."""
+        """The statistics of each command, by `Command.method`."""
         self._second = 0
         """The second of the monotonic clock in which the last call was answered."""
         self._calls_in_second = 0
         self._calls_in_second_before = 0
 
     def count_calls(self, method: str, count: int, *, begun_ns: int, now_ns: int) -> None:
-        """Counts `count` calls of one command that began together and are answered now."""
+        """Adds `count` answered calls of the Redis command `method` to the statistics.
+
+        Each call counts with the duration from `begun_ns` to `now_ns`, both monotonic times in nanoseconds.
+        """
         command = self.commands.get(method)
         if command is None:
             command = self.commands[method] = CommandStats()
@@ -60,7 +64,9 @@ class Stats:
             self.errors[prefix] = self.errors.get(prefix, 0) + 1
 
     def count_lookup(self, operation: KeyOperation, result: Result) -> None:
-        """Counts the hit or miss of a shortcut, if it has read its key for the client."""
+        """Counts a keyspace hit or miss for a command that ran as one native operation. Writes count only if they
+        return the previous value.
+        """
         if isinstance(result, GetResult):
             found = result.entry is not None
         elif isinstance(operation, (Put, Delete)) and operation.return_previous and isinstance(result, WriteResult):

@@ -87,7 +87,11 @@ class Topology:
         return self._alone_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
-        """Asks all nodes, or joins the round in progress. Raises: see `Relay.require_cluster`."""
+        """Asks all nodes to describe themselves, and calls `done` when the answers are in. Concurrent callers share one
+        round of requests.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
+        """
         self._front.relay.require_cluster()
         self._waiting.append(done)
         if len(self._waiting) == 1:

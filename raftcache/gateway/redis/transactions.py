@@ -54,7 +54,7 @@ class Transaction:
         self.watch_failure: RaftCacheError | None = None
         """Why a WATCH has failed."""
         self.sizes = SlotSizes()
-        """Of the queued commands."""
+        """The estimated size of the queued commands in each slot."""
         self.divider = ""
         """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
         self.held_bytes = 0
@@ -64,7 +64,9 @@ class Transaction:
         return self.open or bool(self.watched) or self.watch_failure is not None
 
     def why_not_atomic(self, *, with_watched: bool) -> str:
-        """Returns the error for a client that needs EXEC to be atomic as a whole, or "" if it is."""
+        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
+        the slot of the watched keys counts too.
+        """
         slots = self.sizes.slots()
         if with_watched and self.watched:
             slots.add(slot_of(next(iter(self.watched))))
@@ -73,7 +75,9 @@ class Transaction:
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
 
     def queue(self, call: Call) -> Steps:
-        """Adds a command to the transaction. Raises: `CommandError`."""
+        """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
+        commands would be too large.
+        """
         size = self.held_bytes + bytes_of(call.arguments)
         if size > QUEUED_BYTES_MAX:
             raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
@@ -147,7 +151,10 @@ class _Exec:
         return None
 
     def _next_phase(self, places: list[int]) -> Steps:
-        """Adds the commands on keys of the next phase to `places`, and the others to `_others`."""
+        """Sorts the next queued commands, up to and including one that divides the transaction into phases.
+
+        The indexes of commands on keys are appended to `places`, and those of all other commands to `_others`.
+        """
         while self._next < len(self._calls):
             command = self._calls[self._next].command
             if command.serve is None:

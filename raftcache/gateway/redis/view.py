@@ -1,4 +1,5 @@
-"""The keys of one slot as commands see them: what was read from the shard, and their own changes over it.
+"""The keys of one slot as Redis commands see them: the values read from the shard, overlaid with the commands'
+uncommitted writes.
 
 Rules of this file:
 - nothing waits. A key that has not been read raises `Unread`; the executor reads it, and runs all commands again on a new view;
@@ -91,7 +92,7 @@ class View:
         self.deadline_ns = 0
         """Of the job."""
         self.sender = 0
-        """See `Job.sender`."""
+        """A number that identifies the client's connection. The scripts of different connections take turns."""
         self.messages: list[bytes] = []
         """To be published after the commit; see `Channels.publish`."""
         self.hits = 0
@@ -104,9 +105,10 @@ class View:
         """The changed keys that got more than another TTL, with the bytes of their values."""
 
     def call(self, arguments: list[bytes]) -> object:
-        """Runs a command and returns its reply, which may be a `CommandError`.
+        """Runs a command and returns its reply. An error that Redis would give too is returned as a `CommandError`.
 
-        Raises: `Unread`; `InvalidRequest` for a refusal that Redis does not have, after which the view must not be committed.
+        Raises: `Unread` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis does
+        not have, after which the view must not be committed.
         """
         try:
             command = self.table.find(arguments)
@@ -139,7 +141,10 @@ class View:
         return None if entry is None else Item(entry.value, Expiry(TtlKind.KEEP, 0, entry.ttl_ms))
 
     def look_up(self, key: bytes) -> Item | None:
-        """Like `get`, for a command that Redis counts as a cache hit or miss. Raises: `Unread`."""
+        """Returns the key's item, or None if the key is absent, and counts a keyspace hit or miss.
+
+        Raises: `Unread` if the key must be fetched from the shard first.
+        """
         item = self.get(key)
         if item is None:
             self.misses += 1
@@ -148,7 +153,11 @@ class View:
         return item
 
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
-        """Its value alone; if `counted`, by `look_up`. Raises: `Unread`."""
+        """Returns the value of `key`, or None if the key is absent. With `counted`, the lookup counts as a keyspace hit
+        or miss in INFO.
+
+        Raises: `Unread` if the key must be fetched from the shard first.
+        """
         item = self.look_up(key) if counted else self.get(key)
         return None if item is None else item.value
 
@@ -178,7 +187,9 @@ class View:
         return True
 
     def publish(self, message: bytes) -> None:
-        """Adds to `messages`. Raises: `RaftCacheError` if the job writes too much."""
+        """Keeps a pub/sub message in `messages` for later delivery. Raises: `BatchTooLarge` or `Overloaded` if it
+        exceeds a limit on written bytes.
+        """
         self.meter.write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.messages.append(message)
 

@@ -34,7 +34,9 @@ class Session:
         self.in_flight_bytes += work.size
 
     def give_back(self, work: Work) -> None:
-        """Takes a write's number back. Nobody will ask for the result of that number again."""
+        """Releases the sequence number of a write whose result is no longer needed, and advances `first_unacked` if
+        possible.
+        """
         sequence, work.session = work.sequence, None
         self.in_flight_bytes -= work.size
         if sequence != self.first_unacked:
@@ -101,5 +103,5 @@ def bytes_of(arguments: list[bytes]) -> int:
 
 
 def bytes_of_all(commands: list[list[bytes]]) -> int:
-    """Returns the sum of `bytes_of` for many commands, without a loop in Python."""
+    """Estimates the bytes of memory that the commands hold. It equals the sum of `bytes_of`, but is faster."""
     return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))

@@ -38,11 +38,15 @@ class Child:
         self._received = bytearray()
 
     def send(self, message: list[bytes]) -> None:
-        """Begins to send a message. The process has read the one before, because it has answered."""
+        """Queues a message for the Lua process; later calls of `receive` write it to the socket.
+
+        Call it only after the process has answered the previous message, because any unsent bytes are replaced.
+        """
         self._unsent = memoryview(pack(message))
 
     def receive(self) -> list[bytes] | None:
-        """Returns the next message, if it comes within a millisecond.
+        """Writes more of the queued message, and waits about a millisecond for the Lua process. Returns its next
+        message, or None if that has not arrived completely.
 
         Raises: `ConnectionError` if the process has ended; `BatchTooLarge` if it announces more than `message_bytes_max` bytes.
         """
