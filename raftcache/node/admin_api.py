@@ -50,7 +50,7 @@ class ShardInfo:
     """The membership change in progress and what it waits for, in words; empty = none."""
     keys: int = -1
     state_bytes: int = 0
-    """The size of its live state; 0 also if no replica answers."""
+    """The size in bytes of the shard's live state. It is also 0 if no replica answers."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class NodeInfo:
     started_ms: int = 0
     """When its process started, by its own clock; 0: unknown."""
     free_bytes: int = -1
-    """What it can store before it refuses writes; -1: unknown."""
+    """The bytes that the node can store before it refuses writes, or -1 if that is unknown."""
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class Filed:
 
     description: str
     op: Op | None = None
-    """None after a dry run, or if there was nothing to do."""
+    """The record of the change. It is None after a dry run, or if there was nothing to do."""
 
 
 @dataclass(slots=True)

@@ -64,7 +64,9 @@ TRANSFER_TIMEOUT_NS = 3_000 * MS
 
 
 class Administrator:
-    """Implements `node.admin_api.Administration` over a `Host`."""
+    """Serves the admin calls that concern the cluster and its nodes on this node. It implements
+    `node.admin_api.Administration`.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -111,9 +113,13 @@ class Administrator:
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
     async def node_join(self, peer_address: str) -> Joined:
-        """Takes the node at `peer_address` into the cluster, so far without replicas; refreshes its addresses if it is in.
+        """Adds the node at `peer_address` to the cluster without replicas, or updates its addresses if it is a member
+        already.
 
-        A host's address stands for all its nodes. Asked again after an interruption it goes on. Raises: as `with_joined`.
+        The address of a host stands for all its nodes. After an interruption, the same call continues the join.
+
+        Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another
+        address.
         """
         self._host.running()
         nodes = await self._identify_host(peer_address)
@@ -134,9 +140,14 @@ class Administrator:
         dry_run: bool = False,
         force: bool = False,
     ) -> list[Filed]:
-        """Gives `nodes` successors: the node at `peer_address`, or those of that host.
+        """Starts moving all replicas of `nodes` to the fresh node at `peer_address`, or to the nodes of that host. The
+        old nodes are removed afterwards.
 
-        Raises: as `with_successors` and `check_capacity`; `PreconditionFailed` if one of `nodes` works, unless `force` is set.
+        Returns a description of each replacement with its op, the record that tracks its progress. `origin` says who
+        asked and why. With `dry_run` nothing is changed.
+
+        Raises: `InvalidRequest` if `nodes` is empty; `PreconditionFailed` if the fresh node holds replicas or lacks
+        room, or, without `force`, if one of `nodes` is up and holds replicas.
         """
         before = await self._update(lambda directory: directory)
         fresh = await self._identify_host(peer_address)
@@ -308,7 +319,9 @@ class Administrator:
 
 
 def _check_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
-    """Raises: `PreconditionFailed` if one of the nodes answers and holds replicas. The operator may have named the wrong one."""
+    """Raises `PreconditionFailed` if one of the `replaced` nodes is up and holds replicas, because the operator may
+    have named the wrong node.
+    """
     for node in info.nodes:
         if node.node in replaced and node.alive and node.replicas:
             down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"

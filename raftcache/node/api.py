@@ -74,7 +74,7 @@ class Request:
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the span at the node that forwarded it; empty if there is none."""
     span: Span | None = None
-    """Its span at this node, when tracing is on."""
+    """The request's span at this node, or None if it is not traced."""
     cost: int = 0
     """Bytes it holds in memory, roughly."""
     reply_cost: int = 0

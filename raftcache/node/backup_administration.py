@@ -40,7 +40,9 @@ REQUEST_TIMEOUT_NS: Final = 10_000 * MS
 
 
 class BackupAdministrator:
-    """Implements `node.admin_api.BackupAdministration` over a `Host`."""
+    """Serves the admin calls that save and restore backups on this node. It implements
+    `node.admin_api.BackupAdministration`.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -73,7 +75,9 @@ class BackupAdministrator:
         await self._questions.ask(node, KIND_RELEASE_COPY, {"backup": backup, "shard": shard})
 
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
-        """Raises: `InvalidRequest` with the field that names no backup, shard or node; `Unavailable` outside a cluster."""
+        """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or
+        node; `Unavailable` outside a cluster.
+        """
         _check_backup(backup)
         if shard not in self._shards():
             raise InvalidRequest(
@@ -87,7 +91,13 @@ class BackupAdministrator:
     # --- Restoring ----------------------------------------------------------------------------------------------------
 
     async def begin_restore(self, backup: int, *, revision: int, saved_ms: int) -> Restoration:
-        """Closes the cluster to clients; `revision` is the backup's highest. Raises: `PreconditionFailed` if it is in use."""
+        """Begins or resumes the restore of `backup`, closes the cluster to clients, and returns the state of the
+        restore.
+
+        `revision` is the highest revision in the backup, and `saved_ms` the time at which it was saved.
+
+        Raises: `PreconditionFailed` if the cluster holds keys or leases, or has had another or a completed restore.
+        """
         _check_backup(backup)
         directory = await self._update(lambda old: old)
         if directory.restore_op is None:
@@ -135,7 +145,9 @@ class BackupAdministrator:
         await self._update(partial(_advanced, backup, Stage.DONE, self._host.clock.wall_ms()))
 
     async def _check_empty(self, directory: Directory) -> None:
-        """Raises: `PreconditionFailed` if the cluster holds keys or leases; `Unavailable` while namespaces are changing."""
+        """Checks that no shard holds data. Raises: `PreconditionFailed` if one has keys or leases; `Unavailable` while
+        namespaces are changing.
+        """
         contents = {each.number: f"keys in the namespace {name}" for name, each in directory.namespaces.by_name.items()}
         for number, what in (contents | {LEASES: "leases or locks"}).items():
             for shard in self._shards():
@@ -155,7 +167,9 @@ class BackupAdministrator:
         return [shard.shard for shard in self._host.running().directory.shards.values() if shard.ranges]
 
     async def _read_nothing(self, shard: ShardId) -> Reply:
-        """A linearizable read, for the index in its reply."""
+        """Makes a minimal linearizable read of the shard. The reply's `index` covers every write that was acknowledged
+        before.
+        """
         return await self._submit(shard, Scan(b"", b"\0", limit=1, bytes_max=1))
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:

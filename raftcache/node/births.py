@@ -25,7 +25,8 @@ from raftcache.node.steps import Record, Step
 
 
 def with_new_shard(directory: Directory, shard: ShardId, nodes: list[NodeId]) -> Directory:
-    """Begins the next shard with a replica on each of `nodes`; the first of them founds it. Asked again, it changes nothing.
+    """Returns the cluster metadata with a new shard that has a replica on each of `nodes`. The first node creates the
+    Raft group. A repeated call changes nothing.
 
     Raises: `PreconditionFailed` where `shard` is not the next number (another shard was
     added meanwhile); `InvalidRequest` for too many shards or replicas, or a node that is named twice or not in the cluster.

@@ -1,4 +1,5 @@
-"""Whether replicas fit on the disks that are to receive them. Ops are checked here when they are filed, and when they choose a node.
+"""Checks whether replicas fit on the disks that are to receive them. An op (a recorded change of the cluster) is
+checked when it is requested, and when it chooses a node.
 
 Rules of this file:
 - pure: the caller has asked the nodes for their free space and for the sizes of their shards;
@@ -25,23 +26,28 @@ class Space:
     """The free space of nodes and the sizes of shards, as far as they are known."""
 
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
-    """What each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or memory."""
+    """The bytes that each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or
+    memory."""
     state_bytes: dict[ShardId, int] = field(default_factory=dict)
     """The size of each shard's live state."""
 
     def needed_bytes(self, shard: ShardId) -> int:
-        """Returns the disk space that one replica of the shard takes."""
+        """Returns the bytes of disk space that one replica of the shard takes with its checkpoints, or 0 if its size is
+        unknown.
+        """
         return COPIES * self.state_bytes.get(shard, 0)
 
 
 class DiskBudget:
-    """The free space of each node, less the replicas that are being filled and those that `reserve` has added."""
+    """Tracks the free disk space of each node, minus the space for replicas that are being copied there or were added
+    with `reserve`.
+    """
 
     def __init__(self, directory: Directory, space: Space) -> None:
         self._directory = directory
         self._space = space
         self._reserved_bytes: dict[str, int] = {}
-        """By host."""
+        """The disk space that is reserved for new replicas on each host."""
         for shard in directory.shards.values():
             if (receiver := shard.receiver()) is not None:
                 self.reserve(shard.shard, receiver)
@@ -53,19 +59,23 @@ class DiskBudget:
         return self._space.needed_bytes(shard) < self.left_bytes(node)
 
     def left_bytes(self, node: NodeId) -> int:
-        """Returns the free space of a node that has reported it, less what is reserved on its host."""
+        """Returns the node's free bytes minus those reserved on its host. The node must have reported its free
+        space.
+        """
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._directory.nodes[node].host_key, 0)
 
     def reserve(self, shard: ShardId, node: NodeId) -> None:
-        """Counts a replica of the shard against the node's host."""
+        """Reserves disk space for one replica of the shard on the node's host."""
         host = self._directory.nodes[node].host_key
         self._reserved_bytes[host] = self._reserved_bytes.get(host, 0) + self._space.needed_bytes(shard)
 
 
 def check_capacity(*, before: Directory, after: Directory, space: Space) -> None:
-    """Checks the ops that a filing adds to the directory `before`. Older ops get their room first.
+    """Checks that there is room for the cluster changes (ops) that the metadata `after` has and `before` has not. Older
+    ops reserve their space first.
 
-    Raises: `PreconditionFailed` if a new op's replicas do not fit, or if a new drain leaves a shard to full nodes.
+    Raises: `PreconditionFailed` if a new op's replicas do not fit, or if a new drain would leave a shard with only full
+    nodes to lead it.
     """
     # The changes that the filing has begun are yet to be checked, so they must not count as reserved.
     waiting = Directory(after.cluster, after.epoch, after.nodes, before.shards)
@@ -81,7 +91,9 @@ def check_capacity(*, before: Directory, after: Directory, space: Space) -> None
 
 
 def _place(directory: Directory, op: Op, budget: DiskBudget, space: Space) -> str:
-    """Reserves room for the replicas that the op has yet to begin. Returns what does not fit, in words; empty if all do."""
+    """Reserves space in `budget` for the replicas that the cluster change `op` has yet to create. Returns a message on
+    those that do not fit, or "" if all do.
+    """
     sites = {node: listed.site for node, listed in directory.nodes.items()}
     active = [node for node in directory.nodes if directory.is_active(node)]
     placed: dict[ShardId, list[NodeId]] = {}
@@ -113,7 +125,10 @@ def _place(directory: Directory, op: Op, budget: DiskBudget, space: Space) -> st
 
 
 def _copies(directory: Directory, op: Op) -> list[tuple[DirectoryShard, NodeId | None, NodeId | None]]:
-    """Returns shard, source and receiver of each replica that the op has yet to begin. The receiver is None if the op chooses it."""
+    """Returns `(shard, source node, receiving node)` for each replica that the cluster change `op` has yet to create.
+
+    The source is None if the op names a single shard. The receiver is None if it will be chosen later.
+    """
     goal = op.goal
     if isinstance(goal, Replicas):
         shard = directory.shards[goal.shard]
@@ -132,7 +147,9 @@ def _copies(directory: Directory, op: Op) -> list[tuple[DirectoryShard, NodeId |
 
 
 def _full_leaders(directory: Directory, goal: Drain, space: Space) -> str:
-    """Returns, in words, the shards that only full nodes could lead after the drain; empty if there are none. A full node accepts no leadership."""
+    """Returns a message that names the shards that only full nodes could lead after the drain, or "" if there are none.
+    A full node refuses leadership.
+    """
     stuck = [
         shard.shard
         for shard in directory.shards_on(goal.nodes)

@@ -29,7 +29,7 @@ class ReplicaChange:
     outgoing: ReplicaId = NO_REPLICA
     """Leaves the group (0 = none)."""
     id: int = 0
-    """That of its op (`ops`), which may have changes in many shards."""
+    """The id of the op (see `ops`) that this change belongs to. One op may have changes in many shards."""
 
     @property
     def leaving(self) -> ReplicaId:
@@ -68,7 +68,7 @@ KINDS: dict[str, type[ReplicaChange] | type[ShardBirth]] = {"replicas": ReplicaC
 
 
 def encode_change(change: Change) -> dict[str, Any]:
-    """The JSON document in which the directory keeps the change."""
+    """Converts a shard's change in progress into the JSON-compatible dict that the cluster metadata stores."""
     document = asdict(change)
     kind = next(name for name, kind in KINDS.items() if isinstance(change, kind))
     return {"kind": kind, **document}

@@ -95,9 +95,10 @@ DEFAULTS: Final = ClusterSettings()
 
 
 def changed_setting(settings: ClusterSettings, *, name: str, value: str) -> ClusterSettings:
-    """`name` and `value` are as operators write them: `heal.after`, `10m`.
+    """Returns a copy of `settings` with one setting changed. `name` and `value` are as operators write them, such as
+    `heal.after` and `10m`.
 
-    Raises: `InvalidRequest` for a setting or value that does not exist.
+    Raises: `InvalidRequest` for an unknown setting or an invalid value.
     """
     setting = SETTINGS.get(name)
     if setting is None:
@@ -125,7 +126,7 @@ def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
 
 
 def _stated(settings: ClusterSettings) -> dict[str, _Setting]:
-    """The settings that differ from their defaults."""
+    """Returns the definitions, by name, of the settings whose values differ from their defaults."""
     return {
         name: setting
         for name, setting in SETTINGS.items()

@@ -16,7 +16,9 @@ from raftcache.telemetry.journal import BYTES_MAX, newest
 
 
 class Diagnostician:
-    """Implements `node.admin_api.Diagnosis` over a `Host`."""
+    """Serves the diagnostic admin calls on this node, such as the event list. It implements
+    `node.admin_api.Diagnosis`.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host

@@ -141,7 +141,10 @@ class Directory:
 
     @property
     def restore_op(self) -> Op | None:
-        """The op of this cluster's one restore, open or ended. One that was cancelled before a backup was named does not count."""
+        """The record of this cluster's restore from a backup, whether running or ended, or None if there is none.
+
+        A restore that was cancelled before a backup was named does not count.
+        """
         restores = (op for op in self.ops.values() if isinstance(op.goal, Restoration))
         return next((op for op in restores if op.open or op.goal != AWAITED), None)
 
@@ -237,7 +240,7 @@ class Directory:
 
 
 def encode_node(node: DirectoryNode) -> dict[str, Any]:
-    """The JSON document in which the directory keeps the node."""
+    """Converts a node's entry into the JSON-compatible dict that the cluster metadata stores."""
     entry = {
         "node": str(node.node),
         "name": node.name,

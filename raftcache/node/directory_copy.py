@@ -57,7 +57,9 @@ class DirectoryCopy:
         return Directory.decode(data, epoch)
 
     def patch_between(self, old: Directory, new: Directory) -> bytes | None:
-        """See `directory_patch.patch_between`."""
+        """Encodes the difference between two versions of the cluster metadata, so that a node that has `old` can
+        compute `new`. It never returns None.
+        """
         return directory_patch.patch_between(old, new)
 
     def patched(self, old: Directory, patch: bytes, epoch: int) -> Directory:

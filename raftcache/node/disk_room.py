@@ -21,7 +21,7 @@ def starved(surroundings: Surroundings) -> bool:
 
 
 def usable_bytes(surroundings: Surroundings) -> int:
-    """Returns the free disk space beyond `storage.disk_free_bytes_min`; at least 0."""
+    """Returns the free disk space in bytes beyond `storage.disk_free_bytes_min`, or 0 if there is none."""
     return max(0, surroundings.disk_free() - surroundings.settings.disk_free_bytes_min)
 
 
@@ -44,7 +44,7 @@ class DiskRoom:
         return (self.refusing or replica.short) if self.refusing_deletes or replica.jammed else ""
 
     def free_bytes(self) -> int:
-        """Returns what this node can store before it refuses writes; 0 while it does."""
+        """Returns how many more bytes this node can store before it refuses writes, or 0 if it refuses them now."""
         return 0 if self.refusing else usable_bytes(self._surroundings)
 
     def check(self) -> None:

@@ -363,7 +363,12 @@ class Engine:
             self.router.unpark(replica.shard)
 
     def _take(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
-        """Applies committed entries and serves reads. Returns False if a spent budget kept it from doing either of the two at all."""
+        """Queues the committed entries of `ready`, applies entries and serves reads of one replica, within this event
+        loop iteration's budgets.
+
+        Returns False if the replica had entries to apply or reads to serve, and that budget was spent before it could
+        begin.
+        """
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return True
         served = True
@@ -391,7 +396,11 @@ class Engine:
         return served
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
-        """Applies within this turn's budget, and tells the parts that follow the state. Raises: as `Replica.apply`."""
+        """Applies a replica's committed entries until the apply budget is spent, then notifies the metrics, state
+        upkeep, lock waiters and the metadata copy.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
         unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
         replica.apply(now_ns, self._apply_budget)

@@ -69,7 +69,10 @@ class History:
         """Invariant: none is empty, and the changes of one revision lie in one."""
 
     def add(self, changes: Changes) -> int:
-        """Keeps the changes of one step of apply. Returns by how many bytes the history has grown, which may be negative."""
+        """Appends the changes of one apply step to the watch history, and returns by how many bytes the history grew.
+
+        If the changes lack their previous records, the history is cleared instead, and the result is zero or negative.
+        """
         if changes.revisions[-1] == self.revision:
             # Watchers see nothing that takes no revision, such as keep-alives.
             return 0
@@ -197,7 +200,7 @@ class Histories:
 
 
 def data_bytes_of(change: Change) -> int:
-    """Returns the bytes of the key and of both records."""
+    """Returns the size in bytes of a change: its key plus the stored records from before and after the change."""
     return len(change.key) + len(change.old or b"") + len(change.new or b"")
 
 

@@ -23,7 +23,7 @@ class Identified:
     siblings: tuple[str, ...] = ()
     """If the node has the peer address of a host with several nodes: the addresses of the others."""
     free_bytes: int = 0
-    """Its free disk space beyond `storage.disk_free_bytes_min`."""
+    """The node's free disk space beyond `storage.disk_free_bytes_min`."""
 
     def check_fits(self, directory: Directory) -> None:
         """Raises: `PreconditionFailed` if the node cannot be a member of this cluster."""

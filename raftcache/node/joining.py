@@ -14,8 +14,9 @@ from raftcache.node.succession import replacements_by, takes_the_place, with_suc
 
 
 def with_joined(directory: Directory, *, nodes: list[Identified], realm: str, now_ms: int) -> Directory:
-    """Adds the nodes, or brings their entries up to date. One with a member's name and address becomes that member's successor,
-    as it would a moment later without the command.
+    """Returns the cluster metadata with `nodes` added, or with their entries updated if they are members.
+
+    A new node with a member's name and address replaces that member, as it would a moment later without this call.
 
     Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another address.
     """
@@ -47,7 +48,9 @@ def describe_join(found: Identified, *, before: Directory, after: Directory) -> 
 
 
 def _prospects(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
-    """Returns what the node holds, or when it gets replicas, or why it gets none."""
+    """Returns a phrase for the operator that says which replicas the joined node holds, when it will get some, or why
+    it will get none.
+    """
     if listed.state is not NodeState.ACTIVE:
         return f"it is still {listed.state.value} and gets no replicas"
     for op, _ in replacements_by(directory, [found]):
@@ -65,7 +68,7 @@ def _prospects(found: Identified, listed: DirectoryNode, directory: Directory) -
 
 
 def _obstacle(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
-    """Returns why balance will leave the empty node empty; an empty string if nothing is known to prevent it."""
+    """Returns the reason why balancing will move no replicas to this empty node, or "" if none is known."""
     if not directory.settings.balance:
         return "it is off: `raftcache cluster set balance on`"
     if not directory.settings.ops_moves_max:

@@ -46,7 +46,7 @@ class LoadReport:
     slow_disk: bool
     led: list[Led]
     free_bytes: int = 0
-    """What it can store before it refuses writes; 0 while it does."""
+    """The bytes that the node can store before it refuses writes, or 0 if it refuses them now."""
     unreachable: list[NodeId] = field(default_factory=list)
     """The members of the cluster to which the node has no connection."""
     stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
@@ -95,9 +95,10 @@ class LoadReporter:
         self._stopped_ms: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Measures lost time, and for how long replicas have been stopped.
+        """Measures the time by which this tick is late without the process having used the CPU, and how long each
+        replica has been stopped.
 
-        CPU time is not lost time: a leadership that keeps this loop busy would do so on any node.
+        CPU time is left out, because a leader that keeps this event loop busy would do so on any other node too.
         """
         surroundings = self._surroundings
         idle_ns = surroundings.clock.monotonic_ns() - surroundings.cpu_ns()

@@ -1,4 +1,5 @@
-"""Damage leaves the log of a running node: found at the start, by a read, or by the scrub.
+"""Removes damage from the write-ahead log of a running node, whether it was found at startup, by a read or by the
+scrub.
 
 A damaged segment is *vacated*: the entries that are still needed are written again, from memory or from its sound parts, and the
 file is deleted once no replica is in limbo. For an entry that cannot be read any more:

@@ -72,7 +72,8 @@ def with_replica_change(
 
 
 def _with_rebuild(directory: Directory, shard: DirectoryShard, node: NodeId, op_id: int) -> Directory:
-    """Lists a new replica in the place of the voter on `node`. The node creates it when the old one has left the group.
+    """Returns the cluster metadata with a change that replaces the shard's voter on `node` with a new replica on the
+    same node. The node creates the new replica after the old one has left the Raft group.
 
     Raises: `PreconditionFailed` if the shard has a change, or no voter on that node.
     """

@@ -28,7 +28,9 @@ SPREAD_TIMEOUT_NS: Final = 5_000 * MS
 
 
 class NamespaceAdministrator:
-    """Implements `node.admin_api.NamespaceAdministration` over a `Host`."""
+    """Serves the admin calls that manage namespaces on this node. It implements
+    `node.admin_api.NamespaceAdministration`.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host

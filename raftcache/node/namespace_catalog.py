@@ -29,7 +29,11 @@ class NamespaceCatalog:
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
     ) -> None:
-        """As `SharedDocument.update`; it also renews `known`. Shards follow later. Raises: `Unavailable` outside a cluster."""
+        """Applies `change` to the list of namespaces in the cluster metadata, then calls `done` with None or the error.
+
+        This node's copy of the list is refreshed too; the shards learn of the change later. Raises: `Unavailable`
+        outside a cluster.
+        """
         host = self._host
 
         def transform(directory: Directory) -> Directory:

@@ -51,13 +51,16 @@ class NewCluster:
         self._questions = questions
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
-        """Makes one cluster of the nodes at `peer_addresses`, this one among them. 0 `shards`: see `pick_shards`.
+        """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
 
-        With `for_restore` the cluster refuses clients until a backup is restored into it.
-        It may be repeated: the plan is durable before another node hears of it, every member keeps a copy, and the same call to any
-        of the nodes continues it. Repeated after the end, it returns the same cluster.
-        Raises: `PreconditionFailed` where a node belongs to another cluster, `InvalidRequest`, `Unavailable`,
-        `OutcomeUnknown` (ask again).
+        `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. With `for_restore` the
+        cluster refuses clients until a backup is restored into it.
+
+        The call is safe to repeat on any of the nodes, because each stores the plan durably. A repeated call continues
+        an interrupted one, or returns the id of the finished cluster.
+
+        Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
+        `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """
         host = self._host
         if host.making is not None:

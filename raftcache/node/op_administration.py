@@ -16,7 +16,9 @@ from raftcache.node.rolls import roll_of, with_roll
 
 
 class OpAdministrator:
-    """Implements `node.admin_api.OpAdministration` over a `Host`."""
+    """Serves the admin calls that start, list and cancel ops, the recorded changes of the cluster. It implements
+    `node.admin_api.OpAdministration`.
+    """
 
     def __init__(self, host: Host, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
         self._host = host
@@ -45,7 +47,12 @@ class OpAdministrator:
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
     async def file(self, goal: Goal, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed:
-        """Raises: as `with_op` and `check_capacity`."""
+        """Records a cluster change (op) that pursues `goal` in the cluster metadata, and returns it with a description.
+        With `dry_run` it only describes it.
+
+        Raises: `InvalidRequest` or `PreconditionFailed` if the goal is refused, for example because its replicas would
+        not fit.
+        """
         if isinstance(goal, Label):
             await self._check_settings(goal)
         filing = partial(with_op, goal=goal, origin=origin, now_ms=self._host.clock.wall_ms())

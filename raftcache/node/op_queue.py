@@ -136,7 +136,9 @@ class OpQueue:
     def _blocked_for_long(
         self, directory: Directory, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
-        """Returns shard and receiver of the changes that have been `blocked` for `GONE_NS`."""
+        """Updates since when each replica move has been `blocked`, and returns `(shard, receiving node)` for those
+        blocked for at least `GONE_NS`.
+        """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
             receiver = directory.shards[shard].receiver() if shard in directory.shards else None

@@ -1,4 +1,5 @@
-"""The next step of every open op, as a pure function of the directory and a few facts.
+"""Decides the next step of every unfinished op (a recorded change of the cluster). It is a pure function of the cluster
+metadata and a few facts about the nodes.
 
 Rules of this file:
 - nothing is remembered between two steps, so the catalog's next leader goes on where the last one stood;
@@ -43,16 +44,18 @@ class Facts:
     stuck: set[NodeId] = field(default_factory=set)
     """Nodes that answer while their disks do not."""
     last_resorts: set[NodeId] = field(default_factory=set)
-    """Nodes that one more replica may fill, or on which one has failed lately. They get it only if no other node can."""
+    """The nodes that are nearly full, or on which a replica failed recently. They get a replica only if no other node
+    can take it."""
     space: Space = field(default_factory=Space)
-    """An op that chooses a receiver takes none on which the replica would not fit."""
+    """The free space of nodes and the sizes of shards. An op never chooses a node on which the replica would not
+    fit."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
-    """By shard: the nodes on which its leader cannot fill a replica, each with what that would wait for."""
+    """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
     """Shard and receiver of the changes that have been blocked for so long that they are given up."""
 
     def hopeless(self, shard: ShardId, receiver: DirectoryNode) -> str:
-        """Returns why the shard's change that fills a replica on `receiver` is to be given up; empty if it is not."""
+        """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
         if receiver.node in self.gone:
             return f"node {receiver.name} is down, full or stuck"
         if (shard, receiver.node) in self.blocked_for_long:
@@ -80,7 +83,12 @@ def _rank(op: Op, facts: Facts) -> int:
 
 
 def _with_record(directory: Directory, shard: DirectoryShard, change: ReplicaChange, now_ms: int) -> Directory:
-    """Gives an op to a change that has none, which is a repair that a shard's leader began."""
+    """Returns the cluster metadata with an op for `change` added. An op is the record by which operators see and cancel
+    a change.
+
+    A repair that a shard's leader began by itself has no op at first. The metadata is returned unchanged if the change
+    already has an op, has no id, or names no listed replica.
+    """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in directory.ops or not ends:
         return directory
@@ -218,7 +226,11 @@ class Steps:
         return op.running(self._facts.now_ms, left=1, waits_for=obstacle or f"shard {goal.shard} to change its members")
 
     def _rebuild_elsewhere(self, op: Op, goal: Replicas, why: str) -> Op:
-        """Cancels a rebuild and queues `goal` in its place. The old voter is gone, so a cancel alone would leave the shard one short."""
+        """Cancels `op`, which rebuilds a replica on its own node, queues a new op for `goal`, and returns the cancelled
+        op.
+
+        The old voter has already left, so cancelling alone would leave the shard one voter short.
+        """
         directory, now_ms = with_cancel(self.directory, op.id, self._facts.now_ms, why), self._facts.now_ms
         queued = Op(directory.next_change, goal, goal.describe(directory.short_name), op.origin, OpState.QUEUED, now_ms)
         self.directory = replace(directory.with_op(queued), next_change=queued.id + 1)

@@ -36,7 +36,8 @@ class NodeView:
     leaving: bool = False
     """An operator has decided where its replicas go."""
     suspect: bool = False
-    """A replica has failed on it lately, so it gets replicas only if no other node can."""
+    """Whether a replica failed on this node recently. If so, the node gets replicas only if no other node can take
+    them."""
 
     @property
     def answers(self) -> bool:
@@ -45,7 +46,9 @@ class NodeView:
 
 @dataclass(slots=True, frozen=True)
 class Move:
-    """A replica moves. If source and target are the same node, the replica is rebuilt there."""
+    """A planned move of one replica between nodes. If source and target are the same node, the replica is rebuilt
+    there.
+    """
 
     shard: ShardId
     source: NodeId
@@ -104,7 +107,7 @@ class ShardView:
     stopped: tuple[NodeId, ...] = ()
     """The nodes that answer, and whose voter has been stopped for `heal.after`."""
     blocked: dict[NodeId, str] = field(default_factory=dict)
-    """The nodes that answer but on which its leader cannot fill a replica, each with what that would wait for."""
+    """The live nodes to which the shard's leader cannot copy a replica, each with the reason in words."""
 
 
 @dataclass(slots=True, frozen=True)

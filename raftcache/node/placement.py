@@ -44,7 +44,9 @@ def crowding(site: Site, others: Iterable[Site]) -> Crowding:
 
 
 def unlabelled(sites: Mapping[NodeId, Site]) -> tuple[str, tuple[NodeId, ...]]:
-    """Returns the label that only some nodes have (`zone` before `rack`), and the nodes that lack it. Both are empty if there is none."""
+    """Returns `(label, nodes that lack it)` for a label that only some nodes have, checking `zone` before `rack`.
+    Returns `("", ())` if there is no such label.
+    """
     for label, lacking in (
         ("zone", [node for node, site in sites.items() if not site.zone]),
         ("rack", [node for node, site in sites.items() if not site.rack]),

@@ -161,7 +161,7 @@ class Places:
         return self._random.choice(reachable or nodes) if nodes else None
 
     def shards_without_quorum(self) -> list[ShardId]:
-        """Returns the shards of the whole cluster of whose voters this node reaches no majority.
+        """Returns the shards, out of all in the cluster, for which this node cannot reach a majority of the voters.
 
         A shard whose nodes are all down has no replica left to report it. A shard whose replica here has a leader is never listed.
         """

@@ -47,7 +47,8 @@ def reported_space(survey: Survey) -> Space:
 
 
 def blocked_receivers(directory: Directory, survey: Survey) -> dict[ShardId, dict[NodeId, str]]:
-    """Returns, by shard, the nodes that answer the catalog's leader but on which the shard's leader cannot fill a replica.
+    """Returns `{shard: {node: reason}}` for the nodes that are up, but to which the shard's leader cannot copy a
+    replica.
 
     Each node comes with what the replica would wait for, in words: a connection to the leader, or its own start.
     """

@@ -65,7 +65,9 @@ def plan(picture: Picture) -> Steps:
 
 
 def dead_node_reason(name: str) -> str:
-    """Returns the reason of the moves that heal the dead node `name`. `raftcache status` finds them by it."""
+    """Returns the reason text that is recorded for moves off the dead node `name`. `raftcache status` recognizes those
+    moves by this text.
+    """
     return f"node {name} is dead"
 
 
@@ -279,7 +281,12 @@ class _Draft:
         return choose_node(self._sites, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, willing: set[NodeId]) -> NodeId | None:
-        """Returns the best place for the lost replica: another node, else its own if it has only stopped, else a suspect node."""
+        """Chooses the node among `willing` that should get the shard's replica from the node `lost`, or returns None if
+        none can.
+
+        It prefers another healthy node, then `lost` itself if only its replica has stopped, then a node on which a
+        replica failed recently.
+        """
         trusted = {node for node in willing if not self._nodes[node].suspect}
         target = self._target(shard, lost, trusted, spare_bytes=0)
         if target is None and lost in willing and lost not in shard.blocked:

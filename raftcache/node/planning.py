@@ -44,7 +44,9 @@ PAUSES_PER_SLICE: Final = 16
 
 @dataclass(slots=True, frozen=True)
 class Receivers:
-    """What the last round has found out about nodes as receivers of replicas, for the ops that choose their own."""
+    """What the planner's last survey found out about the nodes' ability to receive replicas. Changes such as a
+    decommission use it to choose target nodes.
+    """
 
     last_resorts: set[NodeId] = field(default_factory=set)
     """The nodes that get a replica only if no other node can; see `planned.last_resorts`."""
@@ -102,7 +104,9 @@ class Planning:
         return [] if self._tenure is None else self._tenure.holds
 
     def receivers(self) -> Receivers:
-        """Returns what the last round has found out; nothing before the first round."""
+        """Returns what the last survey found out about the nodes' ability to receive replicas. The result is empty
+        before the first survey.
+        """
         return Receivers() if self._tenure is None else self._tenure.receivers
 
     def close(self) -> None:

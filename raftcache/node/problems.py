@@ -42,7 +42,7 @@ def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Rep
 
 
 def uneven_timeouts(info: ClusterInfo) -> list[str]:
-    """A problem where nodes have different election timeouts."""
+    """Returns a list with one warning if the nodes have different election timeouts, and otherwise an empty list."""
     timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
     if len(set(timeouts.values())) <= 1:
         return []
@@ -70,9 +70,10 @@ def _absent_nodes(directory: Directory, answers: Answers) -> Iterator[Finding]:
 
 
 def _silent_node(directory: Directory, node: NodeId, *, displaced: bool) -> tuple[str, str]:
-    """Returns code and text of the finding for a node that does not answer, with what the cluster does or did about it.
+    """Returns `(code, text)` of the status finding for a node that does not answer. The text says what the cluster does
+    or did about it.
 
-    `displaced`: a node that is not this member answers at its address.
+    `displaced` says that a different node answers at this member's address.
     """
     listed, held = directory.nodes[node], len(directory.shards_on((node,)))
     text = f"node {directory.name_of(node)} does not answer"

@@ -1,4 +1,5 @@
-"""The reads of one replica: how they learn what they must see, and when their turn comes.
+"""Queues the reads of one replica, confirms the leadership for linearizable ones, and serves them when the state is
+recent enough.
 
     offer ──► queue ──ask──► round ──read index──► confirmed ──applied that far──► readable ──serve──► answers
     offer_stale ───────────────────────────────────────────────────────────────────┘
@@ -153,8 +154,8 @@ class Reads:
         return bool(self._readable)
 
     def serve(self, machine: Machine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Does reads until the budget is spent, or they were charged `share_bytes`. A read is charged the bytes that it returns, or
-        those that it had to verify if that is more.
+        """Answers the reads that are ready until `budget` is spent or they have used `share_bytes`. A read counts with
+        the bytes that it returns, or with those whose checksums it verified if that is more.
 
         Raises: `Corruption`, `StateLost`.
         """

@@ -1,4 +1,5 @@
-"""Messages from a front to the same front on another node. The node does not look into them.
+"""Carries opaque messages from a protocol server (front), such as the Redis port, to its counterpart on another
+node.
 
 A message has a topic, which selects its handler, and gets one answer: bytes, or an error. A definite error means that the message had
 no effect. Nothing is retried here.

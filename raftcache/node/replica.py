@@ -189,7 +189,9 @@ class Replica:
         self.writes.propose(self.machine, now_ns)
 
     def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Does reads until the budget or this replica's share of it is spent. Raises: `Corruption`, `StateLost`."""
+        """Answers the reads that are ready, until `budget` is spent or they have used `share_bytes`. Raises:
+        `Corruption`, `StateLost`.
+        """
         if self.machine is not None:
             self.reads.serve(self.machine, now_ns, budget, share_bytes)
 
@@ -232,7 +234,9 @@ class Replica:
     # --- What the core hands out --------------------------------------------------------------------------------------
 
     def take(self, ready: Ready, now_ns: int) -> None:
-        """Queues what is committed for `apply`, and notes what may be read."""
+        """Queues the committed entries of `ready` for `apply`, and passes its confirmed and dropped read indexes to the
+        waiting reads.
+        """
         if ready.committed:
             self.writes.committed(ready.committed[-1].index, now_ns)
             self.unapplied.extend(ready.committed)
@@ -244,7 +248,11 @@ class Replica:
             self._note_applied()
 
     def apply(self, now_ns: int, budget: WorkBudget) -> None:
-        """Applies queued entries: one step, and more until the budget is spent. Raises: `Corruption`, `StateLost` (the state is gone)."""
+        """Applies queued entries until `budget` is spent. It always does at least one step, which is an entry or a part
+        of a costly one.
+
+        Raises: `Corruption` if an entry or a record is damaged; `StateLost` if the replica's state is gone.
+        """
         machine = self.machine
         assert machine is not None, f"replica {self.replica_id} was handed entries before it had a state"
         while True:
@@ -290,7 +298,9 @@ class Replica:
                 self.traces.answered(entry.index)
 
     def replace_machine(self, machine: Machine) -> None:
-        """Goes on with the state of a snapshot, which includes all entries that were queued."""
+        """Switches to a state machine that was restored from a snapshot, and drops the queued entries, which the
+        snapshot includes.
+        """
         self.machine = machine
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0

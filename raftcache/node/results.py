@@ -17,7 +17,10 @@ ONE_BY_ONE = {"puts": "one by one"}
 
 
 def deal_out(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
-    """One result for each request, in order. If the results are those of a part of the entry, the list ends where they do."""
+    """Matches the results of a log entry to its requests, and returns one result per request, in order.
+
+    If only a part of the entry is applied, the list covers only the requests that have their results.
+    """
     dealer = _Dealer(results, shard)
     found: list[Result | Unavailable] = []
     for request in requests:

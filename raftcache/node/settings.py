@@ -20,7 +20,7 @@ class EngineSettings:
     entry_bytes_max: int = 1 << 20
     """A log entry takes commands until it has this many bytes; one larger command goes alone."""
     entry_commands_max: int = 4096
-    """Decoding an entry of so many commands takes about ten milliseconds."""
+    """The maximum number of commands in one log entry. Decoding such an entry takes about ten milliseconds."""
     apply_bytes_per_turn: int = 8 << 20
     """The work of applying that all replicas together do in one turn; see `KeyTable.work_bytes`. It bounds what a turn adds to the
     memtables, the watch history and the replies."""
@@ -41,7 +41,8 @@ class EngineSettings:
     watch_history_bytes: int = 16 << 20
     """Memory for recent changes of all shards: some 35,000 overwrites of 100 bytes."""
     watch_cursors_max: int = 200_000
-    """A watcher of one key has one cursor, any other has one for each shard: room for 10,000 prefixes over 16 shards."""
+    """The maximum number of watch cursors on a node. A watcher of one key has one cursor, and any other has one for
+    each shard, so this allows 10,000 prefixes over 16 shards."""
     log_bytes_per_checkpoint: int = 64 << 20
     """Bounds replay at restart: 64 MiB of 130-byte commands is about half a million, some 5 s."""
     trailing_log_bytes: int = 16 << 20

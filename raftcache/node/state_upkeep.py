@@ -184,7 +184,11 @@ class StateUpkeep:
         self._go_on()
 
     def _flush_between_entries(self, replica: Replica, machine: Machine) -> None:
-        """Begins the flush that is wanted. In the middle of an entry, the replica goes to the end of the queue instead."""
+        """Begins to flush the replica's memtable, unless it is in the middle of an entry.
+
+        In that case the replica goes to the end of the queue. If the memtables are over their limit, the largest one
+        starts to be stored meanwhile.
+        """
         replica.flush_waits = machine.mid_entry
         if not machine.mid_entry:
             machine.begin_flush()

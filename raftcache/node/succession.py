@@ -66,9 +66,10 @@ def with_successors(
 
 
 def _check_fresh(directory: Directory, found: Identified) -> None:
-    """Raises: `PreconditionFailed` if the node is a member with replicas of its own: its address was probably given by mistake.
+    """Checks that the node offered as a replacement holds no replicas, unless it takes part in an unfinished
+    replacement.
 
-    A node that takes part in an open replacement is no such member. It is being filled, or has returned to take its place back.
+    Raises: `PreconditionFailed` otherwise, because its address was probably given by mistake.
     """
     node = found.entry.node
     held = [shard.shard for shard in directory.shards_on((node,))]
@@ -184,7 +185,7 @@ class Successions:
         self._directory = directory
         self._ticks = 0
         self._reported: set[NodeId] = set()
-        """The members at whose addresses a stranger answers, and was reported."""
+        """The members at whose addresses another node answers, and for which that has been logged."""
 
     def tick(self) -> None:
         """Looks for successors."""
@@ -223,7 +224,11 @@ class Successions:
         self._directory.update(transform, partial(self._invite, found.entry))
 
     def _report_stranger(self, listed: DirectoryNode, reason: str) -> None:
-        """Warns once for as long as the stranger stays, unless the member has changed since it was asked for."""
+        """Logs an `address_taken` event because another node answers at the address of the member `listed`.
+
+        It logs only once while that lasts, and not at all if the member's entry has changed since the address was
+        probed.
+        """
         if listed.node not in self._reported and self._places.directory.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)
             self._surroundings.observer.event(

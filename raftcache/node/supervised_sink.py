@@ -1,4 +1,4 @@
-"""Keeps an error in a front's `WatchSink` away from the engine, in whose turn it would end the process."""
+"""Catches exceptions of a `WatchSink`, which would otherwise reach the engine and end the process."""
 
 from collections.abc import Callable
 
@@ -7,7 +7,8 @@ from raftcache.node.watcher import Events, WatchSink
 
 
 class SupervisedSink:
-    """A `WatchSink` that passes calls on to another one, until that one raises. From then on it passes on only the end.
+    """A `WatchSink` that forwards calls to `sink` and catches its exceptions. After the first exception it forwards
+    only the end of the watch.
 
     `on_error(error)` is called with each exception, and must see to it that the watcher ends.
     """

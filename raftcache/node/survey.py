@@ -30,7 +30,7 @@ CALM_PERCENT: Final = 10
 STOPPED_MS: Final = 3_000
 """A replica that is stopped for this long has failed. One that rebuilds a damaged state usually runs again sooner."""
 SUSPECT_WAITS: Final = 10
-"""For so many times `balance.after`, a node on which a replica has failed gets replicas only if no other node can."""
+"""A node on which a replica has failed is avoided as a target of moves for this many times `balance.after`."""
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class Watched:
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     cut_rounds: dict[NodeId, int] = field(default_factory=dict)
-    """For each node that answers and that this one does not reach: in how many rounds in a row that was so."""
+    """For each live node that this node cannot reach, the number of consecutive surveys in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
         """Returns the replicas that the node reported in the last round as stopped for at least this long."""
@@ -131,7 +131,9 @@ class Survey:
                     self._measure(led, report.at_ms, settings.balance_after_ms)
 
     def broken_links(self) -> dict[NodeId, set[NodeId]]:
-        """Returns, for each node that has any, the answering nodes to which or from which it has had no connection for some rounds."""
+        """Returns, for each node with a broken link, the live nodes at the other ends. A link is broken if either
+        direction has been down for `ROUNDS_TO_FAIL` surveys.
+        """
         broken: dict[NodeId, set[NodeId]] = {}
         for node, watched in self.nodes.items():
             for other, rounds in watched.cut_rounds.items():

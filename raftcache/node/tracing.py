@@ -71,7 +71,9 @@ class TracedSubmit:
     """Puts a span around each request on its way to the node, as a child of its `traceparent`. Only in place when tracing is on."""
 
     def __init__(self, node: Submit, tracer: Tracer, *, forwarded: bool = False) -> None:
-        """With `forwarded`, the requests come from another node, which has decided whether they are recorded."""
+        """Wraps `node`. With `forwarded`, the requests come from another node, and only those that carry a trace
+        context get a span.
+        """
         self._forwarded = forwarded
         self._node = node
         self._tracer = tracer

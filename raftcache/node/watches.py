@@ -40,7 +40,7 @@ COST_PER_APPLIED: Final = 3
 BUDGET_NS: Final = 3 * TURN_BUDGET_NS
 """The time of one turn, whatever the costs allow. It is three times that of applying, for the same reason."""
 AT_ONCE_MAX: Final = 64
-"""Watchers that `for_each` deals with before it returns."""
+"""The number of watchers that `for_each` handles before it returns."""
 PAUSE_NS_MAX: Final = 10_000 * MS
 """A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
 
@@ -81,11 +81,13 @@ class Watches:
     def open(
         self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
     ) -> Watcher:
-        """Begins to watch after a position, or from now. The sink is first called in a later turn.
+        """Creates and returns a watcher that starts after `position`, or now if that is empty. `sink` is first called
+        in a later event loop iteration.
 
-        `held` is the number of cursors that the same client has already. It may take four fifths of those that others have left.
+        A watcher takes one cursor per shard. `held` is the number of cursors that the same client has already; a client
+        may take four fifths of those that other clients leave free.
 
-        Raises: `InvalidRequest`, `Overloaded`, `Unavailable`.
+        Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
         """
         directory = self._places.directory
         slots = self._slots_of(selection)
@@ -121,7 +123,9 @@ class Watches:
             self._join(watcher.paused.pop())
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
-        """Calls `act`, such as `end` or `resume`, for the first watchers now, and for the others in later turns."""
+        """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later event loop
+        iterations.
+        """
 
         def later() -> Iterator[int]:
             for watcher in watchers[AT_ONCE_MAX:]:

@@ -230,7 +230,11 @@ class Writes:
             self._timed_entry = NOTHING_TIMED
 
     def applied(self, entry: Entry, results: list[Result], *, complete: bool) -> None:
-        """Answers the writes of one step of applying the entry. `complete` says that it was the entry's last step."""
+        """Answers the pending writes whose `results` have just come from applying `entry`, or a part of it. `complete`
+        says that the entry is now fully applied.
+
+        Writes that were proposed at the same index in another term fail with `NotLeader`.
+        """
         if not self._proposed:
             return
         requests, shard = self._requests, self._shard
