@@ -1,4 +1,4 @@
-"""Time budgets, which keep one turn of the event loop short.
+"""Time budgets, which keep each iteration (turn) of the event loop short.
 
 A node has one event loop. While it works for one client, it sends no heartbeat and serves nobody else. So a loop over work whose
 amount a client chooses does one step, asks its budget whether it is spent, and if so leaves the rest for a later turn.
@@ -25,7 +25,9 @@ they stay below 100 ms, which is one Raft tick."""
 
 
 class TimeBudget:
-    """A span of time that begins at construction, and again with each call of `restart`."""
+    """A time limit of `budget_ns` nanoseconds for a piece of work. It starts at construction, and again with each call
+    of `restart`.
+    """
 
     __slots__ = ("_budget_ns", "_clock", "_ends_ns")
 
@@ -44,31 +46,35 @@ class TimeBudget:
 
 
 class WorkBudget:
-    """A budget of time and of counted work for one turn. It is never spent before the turn's first step was charged."""
+    """Limits both the time and the amount of work in one event loop iteration. The time limit applies only after some
+    work was charged, so every iteration makes progress.
+    """
 
     __slots__ = ("_begun", "_time", "_work", "_work_max")
 
     def __init__(self, clock: Clock, work_max: int, budget_ns: int = TURN_BUDGET_NS) -> None:
-        """`work_max` is in the unit that the caller charges in."""
+        """Creates a budget of `budget_ns` nanoseconds and `work_max` units of work, in whichever unit the caller passes
+        to `charge`.
+        """
         self._time = TimeBudget(clock, budget_ns)
         self._work_max = work_max
         self._work = 0
         self._begun = False
 
     def restart(self) -> None:
-        """Begins a new turn. Its time runs from the next call of `spent`."""
+        """Resets the budget for a new event loop iteration. Its time runs from the next call of `spent`."""
         self._work, self._begun = 0, False
 
     def charge(self, work: int) -> None:
-        """Counts the work of one step."""
+        """Adds `work`, in the unit of `work_max`, to the amount used since the last `restart`."""
         self._work += work
 
     def exhaust(self) -> None:
-        """Gives up the rest of this turn."""
+        """Marks the budget as spent until the next `restart`."""
         self._work = self._work_max
 
     def spent(self) -> bool:
-        """Returns whether the time or the work of this turn is used up."""
+        """Returns whether the time or the amount of work is used up. The first call after `restart` starts the time."""
         if not self._begun:
             self._begun = True
             self._time.restart()
@@ -76,7 +82,8 @@ class WorkBudget:
 
 
 class SharedBudget:
-    """One budget for each turn of the event loop, shared by many callers, and a queue of the callers that wait for a later turn.
+    """A time budget for each iteration (turn) of the event loop that many callers share, with a queue of those that
+    wait for a later iteration.
 
     A caller asks before each step:
 
@@ -94,7 +101,9 @@ class SharedBudget:
     def __init__(
         self, clock: Clock, call_soon: Callable[[Callable[[], None]], object], budget_ns: int = TURN_BUDGET_NS
     ) -> None:
-        """`call_soon` runs a function in the next turn of the event loop."""
+        """Creates a budget of `budget_ns` nanoseconds per event loop iteration. `call_soon` must run a function in the
+        next iteration.
+        """
         self._budget = TimeBudget(clock, budget_ns)
         self._call_soon = call_soon
         self._running = False
@@ -104,7 +113,11 @@ class SharedBudget:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def spent(self) -> bool:
-        """Returns whether this turn's time is used up. The first call in a turn starts the budget and returns False."""
+        """Returns whether the time of this event loop iteration is used up.
+
+        It returns False for the first call in an iteration, which starts the budget, and for the first call by a caller
+        that was just resumed.
+        """
         if not self._running:
             self._begin()
             return False
@@ -114,9 +127,12 @@ class SharedBudget:
         return self._budget.spent()
 
     def defer(self, resume: Callable[[], None]) -> None:
-        """Calls `resume` once, in a later turn that has time left. Its first call of `spent` then returns False.
+        """Schedules one call of `resume` for a later event loop iteration that has time left.
 
-        The queue is bounded only if each caller has at most one entry in it. `resume` is called even if its connection has closed.
+        The first call of `spent` inside `resume` returns False, so that the caller can do at least one step.
+
+        The queue has no limit, so each caller must have at most one entry in it. An entry cannot be cancelled: `resume`
+        must cope with a connection that has closed meanwhile.
         """
         self._waiting.append(resume)
         if not self._running:

@@ -88,7 +88,8 @@ class AdminClient:
             time.sleep(STARTING_PAUSE_SECONDS)
 
     def cluster(self) -> admin_pb2.GetClusterResponse:
-        """The whole cluster, as the endpoint with the widest view sees it. That endpoint is asked first from then on.
+        """Returns the state of the cluster from the endpoint that sees most of it. Later calls ask that endpoint
+        first.
 
         The search ends at the first endpoint that reaches a majority of every shard.
         Raises: `RaftCacheError`, `Failure` where no node answers.
@@ -215,7 +216,12 @@ class AdminClient:
         raise self._nobody(failed)
 
     def _read_copy(self, name: str, request: Message, response: type[Response]) -> Response:
-        """`_read` for a call that a node answers from what it knows itself, also when it is cut off and that is out of date."""
+        """Makes a read that a node answers from its own copy of the cluster metadata, which is stale if the node is cut
+        off.
+
+        If there are several endpoints and none was chosen recently, it first chooses the one that sees most of the
+        cluster.
+        """
         if len(self._endpoints) > 1 and self._clock.monotonic_ns() >= self._chosen_until_ns:
             self.cluster()
         return self._read(name, request, response)
@@ -276,5 +282,8 @@ class AdminClient:
 
 
 def _width(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
-    """Orders the views of several nodes: by whether every shard has a majority, then by nodes reached, then by epoch."""
+    """Returns a sort key that is greater for a node that sees more of the cluster.
+
+    It compares whether every shard has a majority, then the number of live nodes, then the epoch.
+    """
     return view.failure_tolerance >= 0, sum(node.alive for node in view.nodes), view.epoch

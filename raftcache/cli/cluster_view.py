@@ -127,7 +127,7 @@ def nodes_text(cluster: Cluster) -> str:
 
 
 def _version(node: admin_pb2.Node) -> str:
-    """The release, and the build if it is known: `0.4.0 (compiled)`."""
+    """Formats a node's release and, if known, its build, as in `0.4.0 (compiled)`."""
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
 

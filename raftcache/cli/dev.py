@@ -332,7 +332,9 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
 
 
 def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
-    """The lines that suggest killing a node. The cluster serves after the last of them, for the program that follows."""
+    """Returns the help lines that suggest killing a node. The cluster is available after the user has run all of
+    them.
+    """
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
         return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]

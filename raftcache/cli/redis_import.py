@@ -93,7 +93,10 @@ def _evictions(target: Target, *, create: bool) -> int:
 
 
 def _note_differences(copy: "_Copy", others: dict[int, int] | None) -> None:
-    """Says what Redis has and the copy has not. `others` is the result of `RedisSource.other_databases`."""
+    """Prints notes on what the import shortened or left out: TTLs, keys of other types, and other databases.
+
+    `others` maps each other database to its number of keys. It is None if Redis refused to tell.
+    """
     if copy.cut_ttls:
         note(f"{copy.cut_ttls:,} TTLs were cut to 100 years")
     if copy.skipped_types:

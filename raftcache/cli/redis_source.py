@@ -26,7 +26,7 @@ NO_TTL = -1
 
 @dataclass(frozen=True, slots=True)
 class ErrorReply:
-    """Redis has answered a command with an error."""
+    """An error that Redis sent as the reply to a command."""
 
     text: str
 
@@ -48,25 +48,27 @@ class RedisSource:
         self._replies.close()
 
     def call(self, *words: bytes) -> Any:
-        """Returns the reply to one command. An error reply is raised."""
+        """Sends one command to Redis and returns its reply. Raises: `Failure` if the reply is an error."""
         reply = self.try_call(*words)
         if isinstance(reply, ErrorReply):
             raise reply.failure()
         return reply
 
     def try_call(self, *words: bytes) -> Any:
-        """Returns the reply to one command, which may be an `ErrorReply`."""
+        """Sends one command to Redis and returns its reply. An error is returned as an `ErrorReply`, not raised."""
         self._send([words])
         return self._receive()
 
     def info(self) -> dict[str, str]:
-        """Returns the fields of INFO; none if Redis refuses it."""
+        """Returns the fields of Redis' INFO by name, or an empty dict if Redis refuses the command."""
         reply = self.try_call(b"INFO")
         lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
-        """Returns whether the source is part of a Redis Cluster. Without `info` it asks HELLO, which no ACL denies."""
+        """Returns whether the source is part of a Redis Cluster. If `info` is empty it sends HELLO, which no ACL
+        denies.
+        """
         if info:
             return info.get("cluster_enabled") == "1"
         hello = self.try_call(b"HELLO", b"2")
@@ -93,7 +95,8 @@ class RedisSource:
         return sizes if all(isinstance(size, int) for size in sizes.values()) else None
 
     def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | ErrorReply | None, int]]:
-        """Yields each key with its value and PTTL. The value is None if the key is gone or is no string.
+        """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key. The value is None if the key is gone or is
+        not a string.
 
         The value is an `ErrorReply` if the user may not read the key. If the TTL changes while the key is read, the shorter one counts.
         """

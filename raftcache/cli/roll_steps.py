@@ -1,4 +1,4 @@
-"""What a rolling restart or upgrade does next. Pure: looks at the cluster in, steps out.
+"""Decides the next step of a rolling restart or upgrade from successive states of the cluster. It does no I/O.
 
     Wait ──► Restart(first host) ──► Wait ──► Restart(next host) ──► ... ──► Wait ──► Finish
 

@@ -1,4 +1,5 @@
-"""Carries a rolling restart or upgrade out: looks, says what to do, runs the operator's command, keeps the record.
+"""Carries out a rolling restart or upgrade: polls the cluster, prints the next step, runs the operator's command, and
+records the progress in the cluster.
 
 Rules of this file:
 - `roll_steps` decides;

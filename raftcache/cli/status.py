@@ -74,7 +74,9 @@ def _show(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
 
 
 def _note_unasked(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:
-    """Warns that a majority may only seem lost, if the nodes that seem down were not asked themselves."""
+    """If a shard seems to have lost its majority, prints a hint to ask the unreachable nodes that are not among the
+    endpoints.
+    """
     unasked = [
         node.client_address for node in cluster.nodes if not node.alive and node.client_address not in target.endpoints
     ]

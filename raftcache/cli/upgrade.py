@@ -47,10 +47,11 @@ def upgrade(
 ) -> None:
     """Move all nodes to another release, host by host.
 
-    Says which host to upgrade next, and waits until it is back and has caught up. In the end it raises the cluster's feature
-    level, which allows what the new release brings; from then on no node can go back. If it is interrupted, run it again.
+    The command names the next host to upgrade, and waits until that host is back and has caught up. When all hosts are
+    done, it raises the cluster's feature level, which enables the features of the new release. After that, no node can
+    return to the old release. If the command is interrupted, run it again.
 
-    --timeout is for each host, an hour unless given; then it ends with exit code 6.
+    --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 
     \b
     raftcache upgrade --dry-run

@@ -73,7 +73,8 @@ class PutRun:
     stamp: SessionStamp
     """Of the first."""
     by_column: bool = False
-    """Whether they stand in the log by column under this one stamp."""
+    """Whether the log stores these puts as one list of keys and one of values under a single stamp, instead of as
+    separate commands."""
     ttl_ms: int = 0
     namespace: int = 0
     """Both of each; by column only."""
@@ -99,9 +100,12 @@ def run_of(puts: PutMany, first: SessionStamp) -> PutRun:
 def encode_batch(
     commands: Sequence[Command | PutRun], *, proposed_ms: int, time_of_day: tuple[int, int] = (0, 0)
 ) -> bytes:
-    """The data of one log entry. About 1 us for each plain put. A `time_of_day` of zeros means unknown.
+    """Serializes commands into the payload of one Raft log entry. It takes about 1 microsecond for each plain put.
 
-    Raises: `ValueError` where a number does not fit its field.
+    `proposed_ms` is the shard's clock at the proposal. `time_of_day` is the earliest and the latest that the wall-clock
+    time can be at that moment, in milliseconds since 1970; `(0, 0)` means unknown.
+
+    Raises: `ValueError` if a number does not fit its field.
     """
     count = len(commands)
     try:

@@ -42,7 +42,10 @@ class Evaluation:
         return self.revision if self.writes else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
-        """The key as the command's next operation finds it. Raises: `BatchTooLarge` if the command's values are too large."""
+        """Returns the key's entry with this command's earlier writes applied, or None if the key is absent or expired.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
         if key in self._stored:
             entry = self._stored[key]
         else:
@@ -89,14 +92,20 @@ class Evaluation:
         self._fence = leases.pass_fence(self._keys, slot_of(key), name, token), token
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
-        """Write the key; None deletes it, and it must be there. Raises: as `get`."""
+        """Records a write of `key` for the commit. A `value` of None deletes the key, which must exist.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
         self._count(value or b"")
         self.writes[key] = value
         self._lifetimes[key] = lifetime
 
     def retime(self, key: bytes, lifetime: Lifetime) -> None:
-        """Give the key, which must be there, another lifetime. Its version and revisions stay. Raises: as `get`."""
+        """Records a new lifetime for an existing key, without changing its version or revisions.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
         entry = self._stored.get(key)
         if entry is not None and key not in self._lifetimes:
             self._count(entry.value)  # Its record is written anew.

@@ -166,7 +166,9 @@ class KeyTable:
         return entry is not None and self.if_alive(entry) is None
 
     def within_one_step(self, keys: list[bytes], namespace: int) -> list[bytes]:
-        """Returns the first keys, each once, up to the one whose record reaches `UPKEEP_RECORD_BYTES_MAX` in total."""
+        """Returns the leading `keys`, without duplicates, up to and including the one at which their stored records
+        reach `UPKEEP_RECORD_BYTES_MAX` bytes.
+        """
         prefix, size = data_prefix(namespace), 0
         first: list[bytes] = []
         for key in dict.fromkeys(keys):

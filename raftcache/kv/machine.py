@@ -145,7 +145,8 @@ class Machine:
         self.applied_term = state.applied_term
         inventory = Inventory.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
-        """The latest that it can have been at `clock_ms`; 0 until an entry has told it."""
+        """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970. It is 0 until an
+        entry has stated it."""
         ownership = Ownership.load(records)
         self.shard = ownership.shard
         self.epoch = ownership.epoch
@@ -337,11 +338,16 @@ class Machine:
 
     @property
     def mid_entry(self) -> bool:
-        """Whether the entry after `applied_index` is applied in part."""
+        """Whether `apply` has paused inside the entry after `applied_index`, so that `resume` must be called."""
         return self._steps is not None
 
     def resume(self, work_bytes_max: int) -> list[Result]:
-        """Goes on with an entry that has paused. Returns and raises as `apply` does."""
+        """Continues to apply the entry in which `apply` has paused, and returns the results of the commands that this
+        call completes.
+
+        It pauses again after `work_bytes_max`. Raises: `Corruption` or `UnsupportedVersion`, after which the replica
+        must stop.
+        """
         assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
         self._halted = True
         self._keys.ahead_ms = 0
@@ -364,7 +370,11 @@ class Machine:
     def _apply_commands(
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
     ) -> Iterator[None]:
-        """Applies what stands in an entry from `position` on. Yields where it pauses, which is never after the last command."""
+        """Applies `commands` of the log entry `index`, and appends their results to `results`. `position` is the first
+        command's place in the entry.
+
+        It yields whenever the work limit is reached, but never after the last command.
+        """
         keys = self._keys
         for command in commands:
             if keys.work_bytes >= self._pause_at:
@@ -416,7 +426,10 @@ class Machine:
         results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
-        """Applies the puts of a run, and appends their results after the last pause: they may belong to one request."""
+        """Applies a `PutRun` (consecutive puts of one session), and yields whenever the work limit is reached.
+
+        The results are appended only after the last pause, because they may all belong to one request.
+        """
         table, keys, count = self._keys, run.keys, len(run.keys)
         slots = [slot_of(key) for key in keys]
         session = self._admit_run(run, slots, index, position)
@@ -436,8 +449,12 @@ class Machine:
         results.append(PutManyResult(table.revision, count))
 
     def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> Session | None:
-        """Returns the session of a run whose puts can be applied together, with the same effect as one by one. Returns None, and does
-        nothing, if any of them might be refused or is a repetition."""
+        """Checks whether the puts of `run`, which are consecutive writes of one session, can be applied in bulk with
+        the same effect as one by one.
+
+        If so, it admits their sequence numbers in the session and returns the session. It returns None and changes
+        nothing if any put might be refused or is a retry.
+        """
         owned = self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
             return None
@@ -465,7 +482,9 @@ class Machine:
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: Subscriber) -> None:
-        """From the next step of apply on, `subscriber` is told what each step changed: see `changes.py`."""
+        """Registers `subscriber`, which is called with the changed keys after each later step of apply. `changes.py`
+        states the guarantees.
+        """
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
             self._keys.changes = Changes()

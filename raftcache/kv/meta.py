@@ -216,7 +216,7 @@ class Usage:
 
 @dataclass(slots=True)
 class Inventory:
-    """The record `M inventory`: the time of day, and what each namespace holds."""
+    """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
 
     time_of_day_ms: int
     """The latest that it can have been at `State.clock_ms`; 0: no entry has told it yet."""

@@ -242,7 +242,9 @@ class Namespaces:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes the record, unless the namespaces are still those of a new shard."""
+        """Writes the namespaces' settings, shares and removal counters to `records`, unless all still have the values
+        of a new shard.
+        """
         counted = [
             (number, of) for number, of in self.activity.items() if of.evictions or of.expirations or of.exhausted
         ]

@@ -32,7 +32,8 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
 
 
 def session_number_min(revision: int) -> int:
-    """The lowest number in the id of a session that a shard opens at this revision; at most 47 bits.
+    """Returns the lowest session number that a shard may give out at this revision. It has at most 47 bits, and is 0 in
+    a cluster that was never restored.
 
     A restored shard thus begins above the sessions of the old cluster, unless that opened more than 62 of them per millisecond.
     """

@@ -207,7 +207,8 @@ class Sessions:
     # --- For the machine, while it applies ---
 
     def open(self, index: Index, position: int, number_min: int) -> int:
-        """A new session for the command at this log position; the least recently used one goes if there are too many.
+        """Opens a session for the command at this log position. If there are too many sessions, the least recently used
+        one is removed.
 
         Returns its id, whose number is at least `number_min` (see `restored.session_number_min`).
         """

@@ -122,7 +122,9 @@ class RaftConfig:
 
     @property
     def lease_ns(self) -> int:
-        """For so long a leader relies on the voters' promises: no longer than the shortest promise, or its own election timeout."""
+        """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the voters' minimum
+        promise not to vote, minus the allowed clock drift.
+        """
         return min(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
     def __post_init__(self) -> None:
@@ -712,7 +714,8 @@ class Raft:
         )
 
     def ready(self, *, apply: bool = True) -> Ready:
-        """Everything owed since the last one; taking it is accepting it. With `apply=False` committed entries are left for later.
+        """Returns all that the caller must persist, send and apply since the last call; none of it is returned again.
+        With `apply=False`, committed entries are left for a later call.
 
         Several may be in flight. They are persisted in the order in which they were taken, and a Ready's
         `messages_after_persist` wait for all earlier ones, even where it has nothing to persist itself: an

@@ -17,7 +17,8 @@ from raftcache.storage.data_directory import DataDirectory
 SAVE_EVERY_NS = 10 * NS_PER_SECOND
 """How often a busy node writes the whole book, which replaces a damaged file."""
 SYNC_EVERY_NS = NS_PER_SECOND // 4
-"""How much of other nodes' progress a power cut may take. Four more syncs a second cost even a rotating disk under 5 %."""
+"""The interval between syncs of the peers' log positions, and so the most that a power cut can lose of them. Four more
+syncs a second cost even a rotating disk under 5 %."""
 
 RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 """Does the first off the loop, then the second on it."""
@@ -64,7 +65,9 @@ class AddressBook:
         self._save()
 
     def on_met(self, node: NodeId) -> None:
-        """Records that the node's disk has advanced to `met[node]`, so that an older copy of it is refused after a restart too."""
+        """Saves `met[node]`, the peer's latest durable log position, so that an older copy of its data directory is
+        refused even after this node restarts.
+        """
         if self._syncing:
             self._unwritten.add(node)
         else:
@@ -72,7 +75,9 @@ class AddressBook:
             self._unsynced = True
 
     def tick(self) -> None:
-        """Makes what `on_met` has recorded durable, in a thread. To be called about ten times a second."""
+        """Syncs the positions that `on_met` has written, in a thread, when a sync is due. Call it about ten times a
+        second.
+        """
         now_ns = self._clock.monotonic_ns()
         if self._unsynced and not self._syncing and now_ns - self._synced_ns >= SYNC_EVERY_NS:
             self._syncing, self._unsynced, self._synced_ns = True, False, now_ns

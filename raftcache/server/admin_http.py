@@ -46,7 +46,8 @@ ANSWER_SECONDS_MAX = 30.0
 IDLE_SECONDS_MAX = 75.0
 """Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
 BUDGET_NS = NS_PER_MS
-"""For one turn of the event loop. It allows one scrape or a dozen probes, and leaves most of the time to clients."""
+"""The time that the admin port may use in one event loop iteration. It allows one scrape or a dozen probes, and leaves
+most of the time to clients."""
 
 _FIRST_BYTE = re.compile(rb"[\r\nA-Za-z]")
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -255,7 +256,9 @@ class _Connection(asyncio.Protocol):
     # --- Ours ---
 
     def _go_on(self) -> None:
-        """Reads and serves again, after the last answer was taken or the connection's turn has come."""
+        """Resumes reading and serving requests, after the client has taken the last response or the time budget has
+        room again.
+        """
         if self._closing or self._transport is None or self._transport.is_closing():
             return
         self._transport.resume_reading()
@@ -286,7 +289,9 @@ class _Connection(asyncio.Protocol):
             self.abort()
 
     def _serve_buffered(self) -> None:
-        """Answers the complete requests that are here, as far as the port's time budget goes."""
+        """Answers the complete requests in the buffer. If the port's time budget is spent, it pauses reading and
+        continues in a later event loop iteration.
+        """
         assert self._transport is not None, "serving a closed connection"
         caller = (self._transport.get_extra_info("peername") or ("",))[0]
         while self._buffer and not self._closing and not self._paused and self._waiting_for not in ("answer", "turn"):

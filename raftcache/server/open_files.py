@@ -11,8 +11,8 @@ import resource
 from raftcache.storage.open_states import FILES_PER_STATE
 
 OTHERS_MAX = 352
-"""Other nodes (128) and probes (64) at their limits, and on both ports TLS handshakes in progress (64, two files each) and
-connections that wait for one (32)."""
+"""The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on both ports, for
+TLS handshakes in progress (64, two files each) and connections that wait for one (32)."""
 OWN_SHARE = 8
 """Of the files that are free when the node has recovered, one in so many is kept for what it opens later: 125 of the usual 1,024,
 enough for 40 new shards."""

@@ -91,7 +91,7 @@ class DirectoryIdentity:
     log_created: bool
     """The log has existed: an empty `log/` is a loss from now on, not a beginning."""
     feature_level: int = BASE
-    """Releases that do not know it must not start here (`feature_level`)."""
+    """The lowest feature level that a release must know to start on this data directory."""
 
 
 class DataDirectory:
@@ -232,7 +232,9 @@ class DataDirectory:
         }
 
     def open_peer_progress(self) -> PeerProgressFile:
-        """Opens the file that holds newer positions than `met`, and creates it if it is missing. The caller closes it."""
+        """Opens the file with the peers' latest durable log positions, and creates it if it is missing. The caller must
+        close it.
+        """
         return PeerProgressFile(self._disk, self.path)
 
     def _book(self, part: str) -> dict[NodeId, object]:

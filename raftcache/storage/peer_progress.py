@@ -1,4 +1,5 @@
-"""How far the disks of other nodes are known to be, in a file that is cheap enough to write for every acknowledgement.
+"""Stores how far the logs and votes of other nodes are known to be durable, in a file that is cheap enough to write for
+every acknowledgement.
 
 A node that counts a peer's acknowledgement must remember it over its own restart. Otherwise it would let in an older copy of the
 peer's data directory, which has forgotten what it acknowledged (`lives.py`).
@@ -28,7 +29,10 @@ _RECORD_BYTES = _FIELDS.size + _CRC.size
 
 
 class PeerProgressFile:
-    """The open file of one data directory. Its name becomes durable with the next save of the address book beside it."""
+    """The open file in which a node keeps its peers' latest durable log positions. I/O errors are ignored.
+
+    The file's directory entry becomes durable with the next save of the address book, which is in the same directory.
+    """
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self.found: dict[NodeId, Met] = {}

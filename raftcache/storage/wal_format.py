@@ -82,7 +82,7 @@ def owner_of_segment(header: bytes) -> tuple[ClusterId, NodeId] | None:
 
 
 def size_at_birth(header: bytes) -> int:
-    """Of the file with this valid header."""
+    """Returns the size in bytes that a segment file had when it was created, as its valid `header` records it."""
     return int(_SEGMENT_HEADER.unpack_from(header)[2])
 
 
@@ -201,7 +201,7 @@ def is_damaged_batch(content: bytes, offset: int) -> bool:
 
 
 def _header_crc(batch: bytes | bytearray) -> int:
-    """The checksum of the header's fields from the length to the number of blank sectors."""
+    """Returns the CRC32C of a batch header's fields, from the length through the number of blank sectors."""
     return crc32c(batch[_HEADER_FIELDS:_HEADER_CRC_OFFSET])
 
 

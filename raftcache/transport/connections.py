@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
         self._owner = owner
         self._budget = budget
         self._deferred = False
-        """Frames wait for a later turn."""
+        """Whether received frames wait for a later event loop iteration."""
         self._idle_timeout_ms = idle_timeout_ms
         self._transport: asyncio.Transport | None = None
         self.paused = False

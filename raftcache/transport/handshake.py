@@ -49,7 +49,7 @@ Address = tuple[str, int]
 Met = tuple[int, int, int]
 """A life of a data directory: its number, how far its log was durable, how many saves of its votes were."""
 NEVER: Met = (0, 0, 0)
-"""Not met so far."""
+"""The value for a peer that this node has never met."""
 
 
 class Purpose(IntEnum):

@@ -122,7 +122,7 @@ class Link:
         self._ping_pending = False
         self._too_large_reported = 0
         self._told: tuple[int, int] | None = None
-        """How far the peer knows this node's disk to be; None until it has been told."""
+        """The durable position of this node that was last sent to the peer, or None if none was sent yet."""
         self._twin_since_ns = 0
         """Since when the peer refuses this node because it hears another of its name; 0: it does not."""
         self._closed = False
@@ -188,9 +188,11 @@ class Link:
             self._dialing = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
 
     def _tell_durable(self) -> bool:
-        """Queues how far this node's disk is, if that is news to the peer, and returns whether it was.
+        """Queues a DURABLE frame with this node's durable log position if that has changed since the last one. Returns
+        whether it queued a frame.
 
-        It leaves ahead of all messages. So a peer that gets a vote or an acknowledgement can tell a copy that lacks it.
+        The frame is sent before all messages. A peer that gets a vote or an acknowledgement can therefore recognize a
+        later copy of this data directory that lacks it.
         """
         if self._told is None or (durable := self._local.durable()) == self._told:
             return False

@@ -119,11 +119,13 @@ class PeerHandler(Protocol):
         ...
 
     def on_met(self, node: NodeId) -> None:
-        """The node has said how far its disk is, which `met[node]` holds now. Its messages that rely on that come afterwards."""
+        """Tells the handler that `node` has reported a new durable log position, now in `met[node]`. It is called
+        before the messages that rely on that position are delivered.
+        """
         ...
 
     def on_housekeeping(self) -> None:
-        """Called every `housekeeping_ms`."""
+        """Lets the handler do periodic work. It is called every `housekeeping_ms` milliseconds."""
         ...
 
     def on_copy(self, reason: str, by: NodeId, life: int) -> None:
@@ -159,7 +161,7 @@ class Heard(Protocol):
     """A connection on which a node speaks to this one."""
 
     life: int
-    """The life in which the node speaks; 0 if it has not begun one."""
+    """The random number that identifies the node's current start (its life), or 0 if it has none yet."""
     asked_at_bytes: int
     """How much the node had said when another life of it asked to be let in; -1: none has."""
 
@@ -241,7 +243,9 @@ class LocalNode:
         self.remember(node, theirs.life)
 
     def refused(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
-        """Records that somebody who calls itself `node` was not let in. A `blameless` refusal is left to the dialer to report."""
+        """Records that a connection from a peer that claims to be `node` was refused, and logs each new reason once. A
+        `blameless` refusal is not logged here; the peer reports it.
+        """
         if blameless:
             self.blameless.add(node)
         else:

@@ -29,11 +29,12 @@ SILENT_SECONDS = 10
 CROWDED_SECONDS = 1.0
 """For a handshake while others wait for its place. It takes one round trip (RFC 8446 §2), and a few ms of CPU time on each side."""
 WAITING_MAX = 16
-"""Accepted connections whose handshake has not begun. Each holds one file."""
+"""The maximum number of accepted connections whose handshake has not begun. Each holds one file descriptor."""
 ACCEPTS_PER_TURN = 16
-"""Each may begin a handshake, which takes about a millisecond of CPU time."""
+"""The maximum number of connections accepted in one event loop iteration. Each may begin a handshake, which takes about
+a millisecond of CPU time."""
 LOOK_SECONDS = 0.1
-"""Between two looks for what takes too long, while connections wait."""
+"""The interval between two checks for slow handshakes and connections, while connections are waiting."""
 FAREWELL_SECONDS = 1.0
 """For the other side to read why it was refused, and to hang up."""
 ACCEPT_RETRY_SECONDS = 1.0
@@ -101,7 +102,7 @@ class _Arrival:
     awaited_bytes: int = 0
     """How many bytes must have arrived before its handshake begins; 0 once they have."""
     refused: bool = False
-    """Its handshake has failed, and it is being told why."""
+    """Whether the handshake has failed, and the peer is being told why."""
 
 
 class TlsServer:
@@ -118,10 +119,11 @@ class TlsServer:
         on_refused: OnRefused,
         sheds: bool = False,
     ) -> None:
-        """A handshake in progress holds two files.
+        """Starts accepting connections on `sockets`. Each handshake in progress holds two file descriptors.
 
-        `sheds` decides what happens when too many connections are ready for a handshake. Without it they stay in the kernel's queue,
-        which suits bursts of clients. With it the excess is closed, so that no host has to wait in that queue behind another.
+        `sheds` decides what happens when too many connections are ready for a handshake. If false, they stay in the
+        kernel's queue, which suits bursts of clients. If true, the excess is closed, so that no host has to wait in
+        that queue behind another.
         """
         self.context = context
         self._sockets = sockets
@@ -132,7 +134,7 @@ class TlsServer:
         self._sheds = sheds
         self._loop = asyncio.get_running_loop()
         self._waiting: list[_Arrival] = []
-        """In the order of their arrival."""
+        """The connections whose handshake has not begun, in the order of their arrival."""
         self._handshakes: dict[asyncio.Task[None], _Arrival] = {}
         self._looking = self._listening = self._closed = False
         for listening in sockets:
@@ -183,7 +185,9 @@ class TlsServer:
             self._peek(self._waiting[-1])
 
     def _peek(self, arrival: _Arrival) -> None:
-        """Looks at what has arrived, without reading it, and waits for more unless the first record is whole."""
+        """Peeks at a new connection's bytes, and marks it ready for its handshake once the first TLS record is
+        complete. It drops the connection if the peer has hung up.
+        """
         connection = arrival.connection
         try:
             data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
@@ -219,7 +223,11 @@ class TlsServer:
         self._listen()
 
     def _begin_handshakes(self) -> None:
-        """Gives the free places to connections that are ready. If some are left waiting, refused connections give up theirs."""
+        """Starts the handshakes of ready connections, up to `handshakes_max`, preferring hosts that have the fewest in
+        progress.
+
+        If ready connections are left waiting, it cancels the handshakes that have failed or are slow.
+        """
         ready = [arrival for arrival in self._waiting if not arrival.awaited_bytes]
         while ready and len(self._handshakes) < self._handshakes_max:
             counts = Counter(arrival.address[0] for arrival in self._handshakes.values())
@@ -280,7 +288,9 @@ class TlsServer:
 
 
 def _first_record_bytes(data: bytes) -> int:
-    """How many bytes OpenSSL needs to answer a connection that begins with `data`. What is not TLS is refused by its header."""
+    """Returns how many bytes must arrive before OpenSSL can answer a connection that begins with `data`: the whole
+    first record, or only its header if it is not a TLS handshake.
+    """
     size = int.from_bytes(data[3:_RECORD_HEADER_BYTES])
     is_handshake = len(data) >= _RECORD_HEADER_BYTES and data[0] == _HANDSHAKE_RECORD and size <= _RECORD_BYTES_MAX
     return _RECORD_HEADER_BYTES + size if is_handshake else _RECORD_HEADER_BYTES

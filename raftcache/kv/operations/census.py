@@ -47,8 +47,12 @@ class Census(Operation):
 
 @dataclass(slots=True)
 class CountKeys(Census):
-    """Result: `TransactionResult` of five `IncrementResult`s: the stored keys, those with a TTL, the bytes of all, the keys that have ever
-    expired, and those that were ever evicted."""
+    """A read that counts the keys of one namespace in one shard.
+
+    Its result is a `TransactionResult` of five `IncrementResult`s. In order, their values are: the number of stored
+    keys, the number of those with a TTL, the bytes of all stored records, the number of keys expired so far, and the
+    number evicted so far.
+    """
 
     namespace: int
 
