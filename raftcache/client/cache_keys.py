@@ -115,7 +115,8 @@ class Template:
         Values are not escaped, because users must write the same text for `invalidate_tag`. If different arguments give
         the same tag, the only effect is more cache misses.
 
-        Raises: `TypeError` if a field names no parameter, or its value may print differently in another process.
+        Raises: `TypeError` if a field names no parameter, or its value is a set or has a type that cannot be part of a
+        key.
         """
         text = ""
         for literal, field, specification, conversion in self._parts:
