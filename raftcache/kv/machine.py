@@ -168,6 +168,8 @@ class Machine:
         """Set during a step of apply; still set after one that raised."""
         self._steps: Iterator[None] | None = None
         """What is left to do of an entry that has paused."""
+        self.pauses = 0
+        """How often that entry has paused; 0 between entries. Together with `applied_index` it tells what a read has seen."""
         self._results: list[Result] = []
         """The results of the current step."""
         self._pause_at = NO_PAUSE
@@ -358,10 +360,11 @@ class Machine:
         self._pause_at = self._keys.work_bytes + work_bytes_max
         index = Index(self.applied_index + 1)
         for _ in self._steps:
+            self.pauses += 1
             self._end_step(index)
             break
         else:
-            self._steps = None
+            self._steps, self.pauses = None, 0
             self._end(index, self._term)
         results = self._results.copy()
         self._results.clear()

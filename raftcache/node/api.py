@@ -106,6 +106,9 @@ class Reply:
     """Of a write: its place in the log. Of a read: the last entry that was applied when it was done."""
     age_ms: int = 0
     """Of a stale read: the time since this replica last knew itself level with a leader, or `AGE_UNKNOWN_MS`."""
+    steps: int = 0
+    """Of a read that this node has done: how many steps of the entry after `index` were applied. Two reads have seen the same state only
+    if they agree in `index` and in this."""
 
 
 class ReplySink(Protocol):

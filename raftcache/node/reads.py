@@ -194,7 +194,7 @@ class Reads:
                 machine.namespaces.count_get(operation.namespace, hit=result.entry is not None)
             if request.room is not None:
                 request.room.bytes_left -= size
-            self._requests.answer(request, result, self._shard, machine.applied_index, age_ms)
+            self._requests.answer(request, result, self._shard, machine.applied_index, age_ms, machine.pauses)
         return size
 
     def _puts_off(self, request: Request, result: Result, machine: Machine, now_ms: int) -> bool:

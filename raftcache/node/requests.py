@@ -71,6 +71,7 @@ class Requests:
         shard: ShardId = NO_SHARD,
         index: Index = NO_INDEX,
         age_ms: int = 0,
+        steps: int = 0,
     ) -> None:
         """Answers the request. Later answers to it are dropped."""
         sink = self._sinks.pop(request, None)
@@ -78,7 +79,7 @@ class Requests:
             return
         request.answered = True
         self.bytes -= request.cost
-        reply = Reply(request.token, result, shard, index, age_ms)
+        reply = Reply(request.token, result, shard, index, age_ms, steps)
         replies = self._outbox.get(sink)
         if replies is None:
             self._outbox[sink] = [reply]

@@ -3,12 +3,13 @@
 import pytest
 
 from raftcache.gateway.redis import executor
-from raftcache.kv.operations import Commit
+from raftcache.kv.operations import Append, Commit, KeyOperation, Put, Touch
 from raftcache.kv.slots import slot_of
 from raftcache.node.api import Hold, OneReply, Request
 from tests.redis_front.fronts import Fronts, Wire
 
 WRITES_MAX = 100
+PAIR = (b"{t}a", b"{t}b")
 
 
 def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> None:
@@ -61,3 +62,32 @@ def test_a_hold_that_nobody_ends_runs_out() -> None:
     assert leader.clock.monotonic_ns() < ends_ns
     assert 1 == wire.call("INCR n")
     assert leader.clock.monotonic_ns() >= ends_ns
+
+
+@pytest.mark.parametrize("read", [b"GET", b"TTL"])
+def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: bytes) -> None:
+    """A read-only EXEC reads over several turns, while a costly log entry changes its first and its last key together."""
+    fronts = Fronts(1)
+    node = fronts.nodes.lead()
+    wire, large = fronts.connect(node), [b"{t}%d" % number for number in range(25)]
+    namespace = fronts.fronts[node].gateway.routes.namespace(wire.connection.client.namespace)
+    wire.pipeline(*[[b"SET", key, b"old"] for key in PAIR])
+    for key in large:
+        wire.call([b"SET", key, bytes(1_000_000)])
+    wire.send("MULTI", [read, PAIR[0]], *[[b"STRLEN", key] for key in large], [read, PAIR[1]], "EXEC")
+    while not node.replica().reads:
+        assert node.scheduler.step()
+    # Another TTL takes no revision.
+    changes: list[KeyOperation] = [
+        Put(key, b"new", namespace=namespace) if read == b"GET" else Touch(key, 10**6, namespace=namespace)
+        for key in PAIR
+    ]
+    commit = Request(None, Commit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
+    node.host.submit([commit], OneReply(lambda _: None))
+    for _ in range(50):
+        fronts.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
+    while node.scheduler.step():
+        node.scheduler.wait()  # A quick disk: the entry is committed before the reads have ended.
+    replies = wire.replies(len(large) + 4)[-1]
+    assert isinstance(replies, list)
+    assert replies[0] == replies[-1]

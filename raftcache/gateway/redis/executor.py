@@ -70,8 +70,8 @@ class _Run:
         self.done = done
         self.meter = meter
         self.read: dict[bytes, KeyEntry | None] = {}
-        self.moments: set[tuple[int, int]] = set()
-        """Round and log index of the reads."""
+        self.moments: set[tuple[int, int, int]] = set()
+        """The round, `Reply.index` and `Reply.steps` of the reads."""
         self.round = 0
         self.revision = 0
         self.unread: dict[bytes, None] = {}
@@ -319,7 +319,7 @@ class Executor:
             run: _Run = reply.token[0]
             result = reply.result
             if isinstance(result, GetResult):
-                self._keep(run, reply.token[1], result, reply.index)
+                self._keep(run, reply.token[1], result, (run.round, reply.index, reply.steps))
             elif not isinstance(result, WriteResult):
                 run.failure = failure_of(reply)
             elif reply.token[1] == _HOLDING:
@@ -335,7 +335,7 @@ class Executor:
             if not run.awaited:
                 self._wake(run)
 
-    def _keep(self, run: _Run, key: bytes, result: GetResult, index: int) -> None:
+    def _keep(self, run: _Run, key: bytes, result: GetResult, moment: tuple[int, int, int]) -> None:
         if run.failure is not None:
             return
         try:
@@ -346,7 +346,7 @@ class Executor:
         if not run.read:
             run.revision = result.revision
         run.read[key] = result.entry
-        run.moments.add((run.round, index))
+        run.moments.add(moment)
 
     def _wake(self, run: _Run) -> None:
         self._due.append(run)
