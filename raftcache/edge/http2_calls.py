@@ -264,10 +264,10 @@ class AwaitedCall(UnaryCall):
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
             answer = await self.route.awaited(call)
-        except asyncio.CancelledError as error:
+        except asyncio.CancelledError as cancel:
             if self.over:
                 raise
-            front.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {error!r}"))
+            front.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {cancel!r}"))
             answer = Refusal(INTERNAL, BUG)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
             front.clients.on_bug(error)
@@ -332,8 +332,8 @@ class StreamCall(Http2Call):
             return
         try:
             self._read(handler)
-        except WireError as error:
-            self.finish(self.refusal_of(error))
+        except WireError as malformed:
+            self.finish(self.refusal_of(malformed))
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
             self.connection.front.clients.on_bug(error)
             # Without details: with them, the status would say that what is not answered had no effect.

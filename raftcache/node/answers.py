@@ -34,8 +34,8 @@ def as_document(answer: Callable[[bytes], dict[str, Any]]) -> OnRequest:
             document = wrap(answer(payload))
         except RaftCacheError as error:
             document = wrap_error(error)
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            document = wrap_error(InvalidRequest(f"a request between nodes cannot be read: {error!r}"))
+        except (ValueError, KeyError, TypeError, AttributeError) as malformed:
+            document = wrap_error(InvalidRequest(f"a request between nodes cannot be read: {malformed!r}"))
         respond(document)
 
     return on_request

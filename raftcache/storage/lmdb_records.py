@@ -115,9 +115,9 @@ class LmdbRecords:
             raise _lost(directory, "open", error) from error
         try:
             self._transaction: lmdb.Transaction[bytes] = self._environment.begin(write=True)
-        except lmdb.Error as error:
+        except lmdb.Error as failure:
             self._environment.close()
-            raise _lost(directory, "begin", error) from error
+            raise _lost(directory, "begin", failure) from failure
         if config.open_states is not None:
             config.open_states.add(self)
 

@@ -157,3 +157,27 @@ def test_nothing_compiled_waits_while_it_handles_an_exception() -> None:
     assert waits_with_an_exception("async with asyncio.TaskGroup(): pass")
     assert waits_with_an_exception("try: pass\nexcept OSError: await it; raise")
     assert waits_with_an_exception("try: pass\nfinally: await it")
+
+
+def reused_exception_names(source: str) -> list[int]:
+    """The lines of `except ... as name` clauses whose function binds that name in another way too."""
+    lines = []
+    for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            nodes = list(ast.walk(function))
+            types = {node.id: "" for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+            types |= {node.arg: "" for node in nodes if isinstance(node, ast.arg)}
+            for handler in nodes:
+                if isinstance(handler, ast.ExceptHandler) and handler.name and handler.type:
+                    if types.setdefault(handler.name, ast.unparse(handler.type)) != ast.unparse(handler.type):
+                        lines.append(handler.lineno)
+    return lines
+
+
+def test_no_compiled_function_catches_two_types_under_one_name() -> None:
+    """mypyc gives the name one type, so catching the other raises `TypeError`: a handler's bug closed the whole connection."""
+    assert {} == {
+        str(path.relative_to(TOP)): lines for path in FILES if (lines := reused_exception_names(path.read_text()))
+    }
+    canary = "def f():\n try: pass\n except OSError as error: pass\n except KeyError as {}: pass"
+    assert ([4], []) == (reused_exception_names(canary.format("error")), reused_exception_names(canary.format("other")))

@@ -377,7 +377,7 @@ async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
     assert (1, 0) == (len(bench.bugs), bench.clients.in_flight)
 
 
-@pytest.mark.parametrize("where", ["__init__", "receive", "half_close"])
+@pytest.mark.parametrize("where", [pytest.param("__init__", marks=pytest.mark.interpreted), "receive", "half_close"])
 async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch, bench: Bench) -> None:
     """Without details, so that nobody takes what was not answered for not done."""
 

@@ -49,8 +49,8 @@ class Pacer:
                 next(steps)
         except StopIteration as end:
             result = end.value
-        except (CommandError, RaftCacheError) as error:
-            result = error
+        except (CommandError, RaftCacheError) as refusal:
+            result = refusal
         except Exception as error:  # noqa: BLE001 - the supervisor of paced work: a bug leaves no client waiting
             self._on_bug(error)
             result = RaftCacheError(BUG)
