@@ -77,6 +77,13 @@ def spell(value: Any, *, sort_dicts: bool = False) -> str:
     )
 
 
+def _holds_set(value: Any) -> bool:
+    """Returns whether a value that `spell` accepts is a set, or has one inside."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    return isinstance(value, set | frozenset) or (isinstance(value, list | tuple) and any(map(_holds_set, value)))
+
+
 class Template:
     """A template for a key or a tag, such as `"user:{user.id}"`. Its fields name parameters of the cached function."""
 
@@ -115,7 +122,7 @@ class Template:
         Values are not escaped, because users must write the same text for `invalidate_tag`. If different arguments give
         the same tag, the only effect is more cache misses.
 
-        Raises: `TypeError` if a field names no parameter, or its value is a set or has a type that cannot be part of a
+        Raises: `TypeError` if a field names no parameter, or its value holds a set or has a type that cannot be part of a
         key.
         """
         text = ""
@@ -124,9 +131,9 @@ class Template:
             if field is not None:
                 value = _field(field, arguments)
                 spell(value)
-                if type(value) in (set, frozenset):
+                if _holds_set(value):
                     raise TypeError(
-                        f"{{{field}}} is a set, which prints in another order in each process: give a function as `tags`"
+                        f"{{{field}}} is a set or holds one, which prints in another order in each process: give a function as `tags`"
                     )
                 text += format(_FORMATTER.convert_field(value, conversion), specification or "")
         return text

@@ -169,8 +169,10 @@ def test_a_captured_lazy_proxy_is_not_evaluated(client: Client) -> None:
 
 def test_a_set_is_refused_as_a_field_of_a_tag(client: Client) -> None:
     """Its order differs between processes, so `invalidate_tag` would miss it."""
-    with pytest.raises(TypeError, match="is a set"):
-        counter(client, tags=["{a}"])({"x", "y"})
+    run = counter(client, tags=["{a}"])
+    for value in ({"x", "y"}, [{"x", "y"}], {"in": ({"x", "y"},)}):
+        with pytest.raises(TypeError, match="is a set"):
+            run(value)
 
 
 def test_other_functions_of_one_name_are_refused(cluster: Cluster, client: Client) -> None:
