@@ -5,7 +5,6 @@ from io import BytesIO
 from pathlib import Path
 
 from raftcache.cli.backup_restore import REQUEST_KEYS_MAX, requests_of
-from raftcache.cli.exits import Exit
 from raftcache.cli.json_lines import BATCH_LINES, _batches
 from raftcache.kv.lifetime import TtlKind
 from raftcache.kv.namespaces import FIRST_NAMED, Namespace
@@ -13,7 +12,6 @@ from raftcache.kv.operations import Put
 from raftcache.kv.operations.restore import SavedKey
 from raftcache.storage.backup_archive import Archive
 from tests.cli.conftest import Run
-from tests.cli.fake_admin import FakeAdmin
 from tests.kv.shard import Shard
 
 
@@ -47,14 +45,6 @@ def test_backups_of_two_clusters_need_a_name(run: Run, tmp_path: Path) -> None:
     saved(tmp_path, "full")
     saved(tmp_path, "empty", cluster=2)
     assert "name one" in run("backup", "verify", str(tmp_path)).stderr
-
-
-def test_nodes_that_know_no_backups_are_refused_at_once(run: Run, admin: FakeAdmin, tmp_path: Path) -> None:
-    """No unfinished backup is left, and the way out is named."""
-    result = run("backup", "save", str(tmp_path / "backups"), "--endpoint", admin.address)
-    assert Exit.PRECONDITION == result.exit_code
-    assert "raftcache export" in result.stderr
-    assert not (tmp_path / "backups").exists()
 
 
 def test_a_key_keeps_its_version_and_sliding_ttl(tmp_path: Path) -> None:

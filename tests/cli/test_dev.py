@@ -407,7 +407,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
         assert Exit.OK == made.exit_code, made.stderr
         assert Exit.OK == run("put", "secret", "kept", "--timeout", "60s", *endpoint, *ca, *mine).exit_code
         assert "kept" == run("get", "secret", *endpoint, *ca, *mine).stdout
-        assert Exit.UNAVAILABLE == run("status", "--timeout", "1s", *endpoint, *ca).exit_code
+        assert Exit.PERMISSION == run("status", "--timeout", "60s", *endpoint, *ca).exit_code
     finally:
         process.send_signal(signal.SIGTERM)
         status, errors = ended(process)

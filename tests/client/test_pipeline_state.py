@@ -126,6 +126,7 @@ def broken(error: RaftCacheError, *, definite: bool) -> CallFailure:
     return CallFailure(error, definite=definite, again=True)
 
 
+@pytest.mark.interpreted
 def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_answer(state: PipelineState[AnyFuture]) -> None:
     """What was still waiting here was certainly not sent."""
     in_flight = enqueue(state, ops.put("a", b"1"), ops.get("a"))
@@ -140,6 +141,7 @@ def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_answer(state:
         enqueue(state, ops.get("a"))
 
 
+@pytest.mark.interpreted
 def test_a_stream_that_ends_with_our_own_status_left_nothing_behind(state: PipelineState[AnyFuture]) -> None:
     """A node that stops says so: what has no answer had no effect."""
     futures = enqueue(state, ops.put("a", b"1"))
@@ -148,6 +150,7 @@ def test_a_stream_that_ends_with_our_own_status_left_nothing_behind(state: Pipel
     assert isinstance(futures[0].exception(), Unavailable)
 
 
+@pytest.mark.interpreted
 def test_a_message_that_is_too_large_says_nothing_of_those_before_it(state: PipelineState[AnyFuture]) -> None:
     """The node ends the whole stream for it: only where it was alone under way is it known to be the one."""
     before = enqueue(state, ops.put("a", b"1"))
@@ -158,6 +161,7 @@ def test_a_message_that_is_too_large_says_nothing_of_those_before_it(state: Pipe
     assert [AmbiguousResult] * 2 == [type(future.exception()) for future in (*before, *large)]
 
 
+@pytest.mark.interpreted
 def test_a_message_that_is_too_large_and_alone_had_no_effect(state: PipelineState[AnyFuture]) -> None:
     """All before it was answered, so it is the one that was refused."""
     answered = enqueue(state, ops.put("a", b"1"))

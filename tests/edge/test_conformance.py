@@ -51,6 +51,7 @@ async def test_a_stream_that_nobody_serves_ends_without_a_message(bench: Bench) 
         assert grpc.StatusCode.UNIMPLEMENTED is await method().code()
 
 
+@pytest.mark.interpreted
 async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """RFC 9113 §8.1: behind the answer, RST_STREAM with NO_ERROR; a call that was complete gets none. No look at deadlines helps."""
     monkeypatch.setattr("raftcache.edge.clients.LOOK_SECONDS", 3_600.0)
@@ -133,6 +134,7 @@ async def test_a_message_above_the_window_is_let_in_wherever_it_is_cut(size: int
     await bench.stop(0.2)
 
 
+@pytest.mark.interpreted
 async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that would fit does not overtake one that waits: where many come, the others would wait until their deadline."""
     monkeypatch.setattr(http2_connection, "PROMISED_BYTES_MAX", 300_000)

@@ -23,6 +23,7 @@ from tests.edge.fuzz.on_frames import mutate_frames, taken_apart
 from tests.edge.fuzz.targets import TARGETS
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("target", TARGETS)
 def test_the_corpus_finds_nothing(target: str) -> None:
     """Every committed input."""
@@ -170,6 +171,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
 """What is broken, which target must notice, and how it is done."""
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("what", CANARIES)
 def test_a_target_notices(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A broken product fails on some input of the corpus, by an assertion, an exception of its own, or one of the oracle's."""

@@ -223,6 +223,7 @@ async def test_settings_flood_cve_2019_9515() -> None:
         assert ENHANCE_YOUR_CALM == await flooded(found, flood, count=10_000)
 
 
+@pytest.mark.interpreted
 async def test_one_settings_frame_that_says_the_same_a_thousand_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Windows of all streams are moved once per frame, whatever is in it."""
     moved: list[int] = []
@@ -341,6 +342,7 @@ async def test_the_connection_that_holds_most_goes_when_all_hold_too_much() -> N
             await client.close()
 
 
+@pytest.mark.interpreted
 async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond SETTINGS_MAX_CONCURRENT_STREAMS a stream is refused, with no effect; the others stay."""
     monkeypatch.setattr(http2_connection, "STREAMS_MAX", 10)
@@ -352,6 +354,7 @@ async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
         await client.close()
 
 
+@pytest.mark.interpreted
 async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that does not arrive is given up, and its stream with it."""
     monkeypatch.setattr("raftcache.edge.http2_calls.REQUEST_NS", 1)
@@ -363,6 +366,7 @@ async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
         await client.close()
 
 
+@pytest.mark.interpreted
 async def test_a_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who connects and says nothing, or does not answer pings, is cut off."""
     async with scene(behaved=False) as found:

@@ -68,6 +68,7 @@ async def test_calls_errors_and_streams_of_threads(bench: Bench, transport: Tran
     await asyncio.to_thread(work)
 
 
+@pytest.mark.interpreted
 async def test_an_answer_that_was_dropped_is_not_told_as_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that does not take its answers loses some; what they would have told was done all the same."""
     bench = await serving()

@@ -159,6 +159,7 @@ STALLED_HANDSHAKE = b"\x16\x03\x01\x00\x01\x01"
 """A whole TLS record with the first byte of a ClientHello."""
 
 
+@pytest.mark.interpreted
 async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit connections wait, and come in when one of the silent ones is gone."""
     monkeypatch.setattr(clients, "TLS_HANDSHAKES_MAX", 2)
@@ -178,6 +179,7 @@ async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch)
     await bench.stop(0)
 
 
+@pytest.mark.interpreted
 async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or a few connections that stall in their handshakes would keep all clients waiting, for as long as somebody renews them."""
     monkeypatch.setattr(clients, "TLS_HANDSHAKES_MAX", 2)

@@ -78,6 +78,7 @@ def test_a_new_leader_knows_what_was_read(policy: str) -> None:
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.interpreted
 @by_use
 def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node applies the old writes again, and then copies a ranking, page by page."""
@@ -182,6 +183,7 @@ def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
     assert 99_800 < cache.table.usage[CACHE].record_bytes <= 100_000
 
 
+@pytest.mark.interpreted
 def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each entry brings five times what one eviction removes. Writes wait; none is refused."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
@@ -196,6 +198,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     assert cache.nodes.lead().engine.evictions.stalls
 
 
+@pytest.mark.interpreted
 def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peers do not answer. Other namespaces and leases would wait, too."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
@@ -220,6 +223,7 @@ def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
     assert [] == cache.table.rankings[CACHE].victims(1)
 
 
+@pytest.mark.interpreted
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """The excess goes in small entries, and a write passes in between."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
@@ -282,6 +286,7 @@ def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> N
     assert abs(ratios.ours - ratios.exact) < POINTS_MAX
 
 
+@pytest.mark.interpreted
 def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are far fewer than the slack of keys."""
     monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)

@@ -168,6 +168,7 @@ def test_random_keys_are_even_though_shards_are_not() -> None:
     assert all(35 < drawn[key] < 85 for key in keys), drawn
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("blocks_max", [4, 256])
 def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
     blocks_max: int, monkeypatch: pytest.MonkeyPatch
@@ -181,6 +182,7 @@ def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
     assert set(keys) == {pick.next_key for pick in picks if isinstance(pick, ScanResult)}
 
 
+@pytest.mark.interpreted
 def test_a_random_key_is_never_an_expired_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """The one live key is found among pages of keys that wait for their removal."""
     monkeypatch.setattr(scan, "EXPIRED_KEYS_MAX", 2)

@@ -177,6 +177,7 @@ def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
     assert [("x:é".encode(), b"", 3), (b"x:\xff", b"\xfe\n", math.inf), (b"y", b"1", 1)] == found
 
 
+@pytest.mark.interpreted
 def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The pipe takes an hour for each line."""
     with client(old) as rc:

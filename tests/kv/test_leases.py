@@ -288,6 +288,7 @@ def test_bad_input_is_refused(operation: Operation) -> None:
     assert Shard().refused(operation).reason in ("INVALID_REQUEST", "VALUE_TOO_LARGE", "CROSS_SLOT")
 
 
+@pytest.mark.interpreted
 def test_a_full_lease_is_counted_and_listed_without_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
     """They may have 256 MiB, which each refused put would have every replica verify."""
     shard = LeasingShard()

@@ -255,6 +255,7 @@ def test_a_lost_swap_inside_a_transaction_leaves_the_rest(shard: Shard) -> None:
     assert b"2" == shard.value(b"{t}b")
 
 
+@pytest.mark.interpreted
 def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
     """What it reads is bounded, before it writes anything."""
     monkeypatch.setattr("raftcache.kv.operations.transaction.TRANSACTION_REPLY_BYTES_CEILING", 10)

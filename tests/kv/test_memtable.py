@@ -104,6 +104,7 @@ def test_removed_keys_are_passed_in_long_steps() -> None:
     assert records.questions < 25
 
 
+@pytest.mark.interpreted
 def test_many_keys_are_kept_in_few_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A question looks into each run, and asking often makes no more of them."""
     monkeypatch.setattr(memtable, "RUN_KEYS", 8)

@@ -495,6 +495,7 @@ def test_run_that_begins_with_the_last_number_of_another_repeats_nothing(shard: 
     assert 99 == shard.machine.revision
 
 
+@pytest.mark.interpreted
 def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pytest.MonkeyPatch) -> None:
     """Used, closed, pushed out or opened while the flush goes on, one by one."""
     monkeypatch.setattr(machine_module, "STORE_SESSIONS", 1)

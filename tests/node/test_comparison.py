@@ -115,6 +115,7 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
     assert "snapshot_installed" in wrong.observer.names()
 
 
+@pytest.mark.interpreted
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""
     nodes, leader, followers = written()

@@ -42,6 +42,7 @@ def slow(count: int = 1, **options: object) -> Nodes:
 # --- The order of things ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 def test_readies_are_persisted_in_the_order_in_which_they_were_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """While a sync runs in its thread more of them gather; each is reported after the sync that covers it, in order."""
     nodes = slow()
@@ -144,6 +145,7 @@ def test_sync_that_ends_when_the_node_has_closed_is_followed_by_nothing() -> Non
     assert [] == ran
 
 
+@pytest.mark.interpreted
 def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is always a next group to sync; what needs the log to itself gets it all the same, and does not pile up."""
     nodes = slow()
@@ -311,6 +313,7 @@ def test_node_with_a_full_log_still_votes() -> None:
     assert any(isinstance(m, VoteReply) and m.granted for _, s, m in victim.network.sent if s == free)
 
 
+@pytest.mark.interpreted
 def test_compaction_that_meets_a_full_log_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is what makes room: it is written before anything else once it fits."""
     nodes = Nodes(1, segment_bytes=64 << 10)
@@ -354,6 +357,7 @@ def test_promises_held_back_by_a_full_log_are_bounded() -> None:
     assert READIES_HELD_MAX == len(commit._group)
 
 
+@pytest.mark.interpreted
 def test_new_replica_waits_for_room() -> None:
     """A directory that gives the node a replica while the log takes nothing: it is created when there is room."""
     from dataclasses import replace

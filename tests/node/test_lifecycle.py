@@ -96,6 +96,7 @@ def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
         assert [broken.replica_id] == [event["replica"] for event in events]
 
 
+@pytest.mark.interpreted
 def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pitfall 41: an entry that cannot be applied is met again after each rebuild; the pauses grow, nothing is skipped."""
     nodes = Nodes(3)
@@ -173,6 +174,7 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
     assert victim.replica().raft.snapshot_wanted is False
 
 
+@pytest.mark.interpreted
 def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes of the checkpoint are right and their sums are not: the replica starts without a state and fetches one."""
     nodes = Nodes(3, shards=2)

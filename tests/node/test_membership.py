@@ -488,6 +488,7 @@ def test_member_that_is_newer_than_the_directory_is_left_alone() -> None:
     assert (stray,) == leader.replica().raft.configuration.learners
 
 
+@pytest.mark.interpreted
 def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until its first entry is committed, a change that it never heard of may still be the one that counts."""
     leader = Nodes(3).lead()

@@ -162,6 +162,7 @@ def test_a_queued_op_is_checked_again_when_it_begins() -> None:
     assert ["failed", "failed"] == [op.state for op in directory.ops.values()]
 
 
+@pytest.mark.interpreted
 def test_build_that_trusts_a_queued_removal_is_caught() -> None:
     """The canary of the test above."""
     with broken("queue_ignores_the_dead"), pytest.raises(AssertionError, match="running"):

@@ -314,6 +314,7 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.ops.steps(op))]
 
 
+@pytest.mark.interpreted
 def test_build_that_drops_a_leaving_voter_early_is_caught() -> None:
     """The canary of the test above."""
     with broken("empty_learner_takes_over"), pytest.raises(AssertionError, match=r"\{1, 2, 3\} =="):

@@ -233,6 +233,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
 # --- Reads --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that were confirmed together with the one that meets a damaged record are answered, too."""
     nodes = Nodes(3)
@@ -254,6 +255,7 @@ def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.Monk
         nodes.until(nodes.level, "the rebuilt replica to be level")
 
 
+@pytest.mark.interpreted
 def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first of several stale reads meets damage: the state is given up, and the others are not read from it."""
     nodes = Nodes(3)
@@ -805,6 +807,7 @@ def test_stale_reads_that_wait_are_not_overtaken() -> None:
         assert sorted(tokens_answered) == tokens_answered
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
@@ -831,6 +834,7 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
         assert "a bug" in node.replica().stopped
 
 
+@pytest.mark.interpreted
 def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would stop one replica after the other."""
     nodes = Nodes(3)
@@ -846,6 +850,7 @@ def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.Mon
     assert [node] == [each for each in nodes if each.replica().stopped]
 
 
+@pytest.mark.interpreted
 def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would stop one leader after the other. Writes that were only queued are taken up by the next leader."""
     encode = writes.encode_batch
@@ -865,6 +870,7 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
     assert [leader] == [each for each in nodes if each.replica().stopped]
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_large_reads_for_another_node_are_not_done_in_vain(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
@@ -1121,6 +1127,7 @@ def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_directory_
         assert isinstance(asked.result, WriteResult)
 
 
+@pytest.mark.interpreted
 def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -90,6 +90,7 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     nodes.until(lambda: not unmet(), "readiness")
 
 
+@pytest.mark.interpreted
 def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """In one piece it stalled the event loop, and the node lost its other leaderships. `status` holds the next restart back."""
     monkeypatch.setattr("raftcache.node.replica.UNAPPLIED_ENTRIES_MAX", PAGE_ENTRIES_MAX)

@@ -110,6 +110,7 @@ def test_write_that_only_the_page_cache_has_is_found() -> None:
     assert 1 == len(findings(node))
 
 
+@pytest.mark.interpreted
 def test_broken_scrubs_are_caught() -> None:
     """The canaries of the two tests above."""
     with broken("scrub_skips_records"), pytest.raises(AssertionError):

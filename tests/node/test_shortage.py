@@ -262,6 +262,7 @@ CAUGHT_BY = {
 }
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_broken_build_is_caught(bug: str) -> None:
     """Each test fails without its mechanism."""

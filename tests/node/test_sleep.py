@@ -98,6 +98,7 @@ def test_failover_takes_no_longer(fault: Fault) -> None:
     assert first.leads(), "no failover"
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "fault"),
     [("sleeps_through_silence", mute), ("silence_forgotten", crashed), ("pulse_outlives_leader", stopped)],
@@ -173,6 +174,7 @@ def age_after_a_pause_ms() -> int:
     return age_ms(nodes, leader)
 
 
+@pytest.mark.interpreted
 def test_a_pause_counts_as_age() -> None:
     """The sleeping leader may have been replaced meanwhile."""
     assert 60_000 <= age_after_a_pause_ms()

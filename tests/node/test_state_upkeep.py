@@ -44,6 +44,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return slices
 
 
+@pytest.mark.interpreted
 def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
     """Whatever clients send: new keys, the same ones again, large values, and all of it at once."""
     nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
@@ -79,6 +80,7 @@ def test_memory_is_bounded_while_writes_never_rest() -> None:
     assert 10 * MEMTABLE_BYTES < most < 20 * MEMTABLE_BYTES
 
 
+@pytest.mark.interpreted
 def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]) -> None:
     """The event loop does its other work in between, however much it is."""
     nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
@@ -178,6 +180,7 @@ def test_scattered_removals_wait_in_memory() -> None:
     assert 3 * REMOVED_KEYS_MAX // 2 == machine_of(node.replica()).unstored_removals
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("part", ["begin_storing", "begin_flush"])
 def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     """Whoever wanted it to be stored goes on: the tick that began a checkpoint, or the shard that filled the memory."""

@@ -81,6 +81,7 @@ def test_stranger_at_a_members_address_is_left_alone(nodes: Nodes, name: str, re
     assert ["n3"] == [event["member"] for event in nodes[1].observer.of("address_taken")]
 
 
+@pytest.mark.interpreted
 def test_build_that_takes_any_stranger_is_caught(nodes: Nodes) -> None:
     """The canary of the test above."""
     with broken("any_stranger_succeeds"), pytest.raises(AssertionError, match="1 == "):

@@ -19,6 +19,7 @@ def submit_puts(node: Node, count: int) -> None:
     node.engine.submit([request], Asked(request))
 
 
+@pytest.mark.interpreted
 def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """A turn passes on as many changes as it has applied, however many that is."""
     monkeypatch.setattr(watches, "COST_PER_TURN", 256)
@@ -45,6 +46,7 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
     assert (1500, {1500}) == (len(stream.keys()), asked)
 
 
+@pytest.mark.interpreted
 def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranges without a common prefix must each be compared with every change."""
     node = Nodes(1).lead()

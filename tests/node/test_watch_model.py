@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
@@ -99,6 +100,7 @@ class Watched(RuleBasedStateMachine):
             assert sorted(follower.expected) == sorted(told, key=lambda event: event[0])
 
 
+@pytest.mark.interpreted
 def test_watchers_are_told_what_a_dictionary_went_through() -> None:
     """With windows and pages so small that watchers fall behind all the time."""
     with patch("raftcache.gateway.watch.UNTAKEN_BYTES_MAX", 100), patch("raftcache.node.history.PAGE_BYTES", 400):

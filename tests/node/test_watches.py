@@ -148,6 +148,7 @@ def test_a_large_revision_travels_in_pieces() -> None:
     assert nodes.answer_bytes_max < 1 << 20
 
 
+@pytest.mark.interpreted
 def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests are served in between."""
     nodes = Nodes(1)

@@ -57,6 +57,7 @@ def test_damage_without_a_witness_is_not_survived() -> None:
     assert violates("forgotten", "unwitnessed", 29)
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant", "first_seed"),
     [
@@ -88,6 +89,7 @@ def flips_after_kills(seed: int) -> Verdict:
     return run(seed, replace(draw_plan(seed, budget="minority"), faults=tuple(faults), safety_ms=6_000))
 
 
+@pytest.mark.interpreted
 @pytest.mark.slow
 def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a_torn_tail() -> None:
     """The first world in which a recovery that cuts the batch off forgets a promise passes with the real one."""
@@ -100,6 +102,7 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
     assert "limbo_left" in verdict.tally
 
 
+@pytest.mark.interpreted
 def test_limbo_without_need_is_caught() -> None:
     """It loses nothing and heals, so no invariant of the simulator objects."""
     with broken("checkpoint_bridges_no_gap"), pytest.raises(AssertionError, match="in_limbo"):

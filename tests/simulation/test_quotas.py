@@ -1,5 +1,7 @@
 """Namespaces under all faults of the simulator, and the broken build that their invariants must catch."""
 
+import pytest
+
 from tests.simulation.features import plan_with
 from tests.simulation.run import run
 from tests.simulation.zoo import broken
@@ -12,6 +14,7 @@ def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
     assert {"puts beyond a quota", "puts to dropped namespaces"} <= {name for each in verdicts for name in each.tally}
 
 
+@pytest.mark.interpreted
 def test_room_that_is_lent_twice_is_caught() -> None:
     """Within a few seeds."""
     with broken("share_lent_twice"):

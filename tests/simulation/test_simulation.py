@@ -62,6 +62,7 @@ def test_one_seed_is_one_history_whatever_the_hash_seed() -> None:
 # --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: docs/proof/simulator.md ---------
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(
     "name",
     [
@@ -88,6 +89,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
     pytest.fail(f"{name} survived")
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
     """As a stale read, and in a world that passes without the bug."""
@@ -98,6 +100,7 @@ def test_a_broken_read_lease_is_caught(name: str) -> None:
     assert [] == run(seed, leased(seed)).problems
 
 
+@pytest.mark.interpreted
 def test_a_copy_that_is_taken_for_the_node_is_caught() -> None:
     """Only some worlds have copies of directories; those tell."""
     with broken("copy_let_in"):
@@ -111,6 +114,7 @@ def test_a_patch_whose_target_is_gone_is_no_patch() -> None:
         Patches().set(run, "there_is_no_such_name", None)
 
 
+@pytest.mark.interpreted
 @pytest.mark.long
 def test_a_bug_ends_with_its_block() -> None:
     """What the zoo breaks is whole again afterwards."""
@@ -126,6 +130,7 @@ def test_a_bug_ends_with_its_block() -> None:
 # --- What a failure prints -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 @pytest.mark.long
 def test_a_failing_script_is_shrunk_to_what_matters() -> None:
     """Of a script of many faults the shrinker leaves those without which it passes; the same few fail again."""

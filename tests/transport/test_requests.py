@@ -225,6 +225,7 @@ async def test_answer_larger_than_a_frame_comes_in_parts(more: int) -> None:
         assert answers == await asyncio.gather(*asked)
 
 
+@pytest.mark.interpreted
 async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was carried out; only the answer does not fit."""
     monkeypatch.setattr(accepted, "ANSWER_BYTES_MAX", 2 * MIB)
@@ -257,6 +258,7 @@ async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -
         assert not one.heard("disconnected", 2)
 
 
+@pytest.mark.interpreted
 async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parts are kept, so there is a limit to them."""
     monkeypatch.setattr(calls, "ANSWER_BYTES_MAX", 1_000)

@@ -169,6 +169,7 @@ def test_certificate_of_an_unknown_version_is_described(directory: Path) -> None
     assert described(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020107"), 1)).startswith("unreadable")
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("checksum", [0, 0x80030316], ids=["no version of TLS", "like a long record"])
 async def test_plain_dialer_at_a_tls_port_is_refused(
     directory: Path, monkeypatch: pytest.MonkeyPatch, checksum: int

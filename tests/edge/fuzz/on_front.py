@@ -222,6 +222,9 @@ class _Client:
         if not self._closing:
             self._reader.read(data, self.connection.http2)
 
+    def get_write_buffer_size(self) -> int:
+        return 0
+
     def get_extra_info(self, name: str) -> object:
         return {"peername": ("127.0.0.1", 1), "socket": self}.get(name)
 

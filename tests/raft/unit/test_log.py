@@ -115,6 +115,7 @@ OPERATIONS = st.one_of(
 )
 
 
+@pytest.mark.interpreted
 @settings(max_examples=200, deadline=None)
 @given(st.lists(OPERATIONS, min_size=20, max_size=60), st.sampled_from([2, 1 << 20]))
 def test_what_the_log_calls_durable_survives_any_crash(operations: list[tuple[object, ...]], recent_max: int) -> None:
