@@ -21,7 +21,7 @@ from contextlib import (
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType, TracebackType
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.calls import lock_holder
@@ -45,7 +45,24 @@ _HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raft
 """The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
 
 
-class LeaseContext(Generic[Held]):
+class _NotEntered:
+    """Explains the mistake of using a context in place of the lock or lease that its `with` block gives."""
+
+    _STATEMENT = "with"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: write `{self._STATEMENT} ... as held:`, and use `held`>"
+
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"{type(self).__name__} has no attribute {name!r}, and holds nothing itself. Write "
+                f"`{self._STATEMENT} ... as held:`. The block acquires and releases, and `held` is the lock or lease"
+            )
+
+
+class LeaseContext(_NotEntered, Generic[Held]):
     """What `Client.lease`, `Client.lock` and `Election.campaign` return: a context manager that is also a decorator.
 
     Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the object.
@@ -113,8 +130,10 @@ class LeaseContext(Generic[Held]):
                     keeper.join()
 
 
-class AsyncLeaseContext(Generic[Held]):
+class AsyncLeaseContext(_NotEntered, Generic[Held]):
     """The `LeaseContext` of an `AsyncClient`, for `async with` and for decorating an `async def`. Tasks may share the object."""
+
+    _STATEMENT = "async with"
 
     def __init__(
         self, here: Callable[[], AsyncDriver], new: Callable[[Core, asyncio.Event], Held], *, ensure: bool = False

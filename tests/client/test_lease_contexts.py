@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftcache import AsyncClient, Client, LockHeld, LockLost
+from raftcache import AsyncClient, Client, InvalidRequest, LockHeld, LockLost, ops
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.support.cluster import Cluster
 
@@ -212,3 +212,17 @@ def test_a_function_that_would_run_outside_the_lock_is_refused(client: Client, n
             AsyncClient("127.0.0.1:1").lock(name)(function)
     with pytest.raises(TypeError, match="returns a coroutine"):
         client.lock(name)(lambda: asyncio.sleep(0))()
+
+
+async def test_context_that_is_taken_for_its_lock_says_what_to_write() -> None:
+    """The token and the id belong to what `with` gives, and the errors say so. No node is needed."""
+    with Client("127.0.0.1:1") as blocking:
+        async with AsyncClient("127.0.0.1:1") as other:
+            for client in (blocking, other):
+                context = client.lock("report")
+                for attribute in ("guard", "token", "lost", "acquire", "release"):
+                    with pytest.raises(AttributeError, match=r"with .* as held:"):
+                        getattr(context, attribute)
+                assert not hasattr(context, "__wrapped__")
+                with pytest.raises(InvalidRequest, match=r"with .* as held:"):
+                    ops.put("key", b"", lease=client.lease("key"))
