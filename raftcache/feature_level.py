@@ -31,4 +31,5 @@ BASE: Final = 1
 NEWEST: int = 1
 """The newest level that this release knows. It is not `Final`, so that tests of the compiled build can make up a next level."""
 FIRST_RELEASES: Final = {1: "0.4.0"}
-"""The oldest release that runs at each level."""
+"""The oldest release that runs at each level. `raftcache upgrade` refuses nodes that are older than the release of `BASE`, so a
+release that changes a format puts its own number there."""

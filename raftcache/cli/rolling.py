@@ -25,7 +25,7 @@ from raftcache.cli.output import note
 from raftcache.cli.roll_steps import Finish, Restart, Rotation, Wait
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import FIRST_RELEASES
+from raftcache.feature_level import BASE, FIRST_RELEASES
 from raftcache.version import VERSION
 
 LOOK_SECONDS = 0.5
@@ -43,7 +43,16 @@ def first_look(target: Target) -> Cluster:
 
 def release_for(cluster: Cluster, wanted: str | None) -> str:
     """The release to go to: `wanted`, or the newest in sight. Raises: `Failure` if it cannot run in this cluster."""
-    release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_numbers)
+    for node in cluster.nodes:
+        if node.version and is_older(node.version, than=FIRST_RELEASES[BASE]):
+            raise Failure(
+                f"{node.name} runs {node.version}, and release {VERSION} cannot read its data directory: "
+                "this cluster cannot be upgraded node by node",
+                code=Exit.PRECONDITION,
+                hint="save it with `raftcache backup save DIRECTORY`, and restore that into a new cluster: "
+                "docs/operating/upgrade.md#when-the-format-has-changed",
+            )
+    release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_release_order)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):
         raise Failure(f"{release!r} is no release", code=Exit.USAGE, hint=f"name one as in --to {VERSION}")
     oldest = FIRST_RELEASES.get(cluster.feature_level, VERSION)
@@ -59,6 +68,11 @@ def release_for(cluster: Cluster, wanted: str | None) -> str:
 def is_older(release: str, *, than: str) -> bool:
     """Compares two releases by their numbers."""
     return _numbers(release) < _numbers(than)
+
+
+def _release_order(release: str) -> tuple[list[int], bool, str]:
+    """Sorts releases from old to new, each after its development builds."""
+    return _numbers(release), re.fullmatch(r"[\d.]+", release) is not None, release
 
 
 def _numbers(release: str) -> list[int]:

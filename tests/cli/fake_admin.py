@@ -16,6 +16,8 @@ A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
 """Ids of nodes, as large as they are."""
 CLUSTER = 17237436991929493444
 """What jq makes of it as a number ends in 494000."""
+PREVIOUS_BUILD = "0.4.0.dev"
+"""What the nodes run: older than this tree, and with the same formats."""
 
 
 def small_cluster() -> admin_pb2.GetClusterResponse:
@@ -28,7 +30,7 @@ def small_cluster() -> admin_pb2.GetClusterResponse:
             peer_address=f"127.0.0.1:74{number}1",
             client_address=f"127.0.0.1:74{number}0",
             alive=True,
-            version="0.1.0",
+            version=PREVIOUS_BUILD,
             replicas=2,
             leaders=2 if name == "n1" else 0,
             catalog_voter=True,

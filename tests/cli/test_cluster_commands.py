@@ -41,7 +41,7 @@ def test_status_shows_which_build_each_node_runs(run: Run, admin: FakeAdmin) -> 
     nodes = admin.clusters[0].nodes
     nodes[0].build, nodes[1].build = "compiled", "interpreted"
     lines = run("status", "--endpoint", admin.address).stdout.splitlines()
-    for name, version in (("n1", "0.1.0 (compiled) "), ("n2", "0.1.0 (interpreted) "), ("n3", "0.1.0  ")):
+    for name, version in (("n1", ".dev (compiled) "), ("n2", ".dev (interpreted) "), ("n3", ".dev  ")):
         assert any(line.startswith(name) and version in line for line in lines), name
     document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)
     assert ["compiled", "interpreted", None] == [node["build"] for node in document["nodes"]]

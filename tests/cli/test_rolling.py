@@ -154,6 +154,29 @@ def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[st
     assert said in result.stderr
 
 
+@pytest.mark.parametrize("words", [[], ["--dry-run"], ["--force"]])
+def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: FakeAdmin, words: list[str]) -> None:
+    """The first node would be stopped and could not start again, so the command names backup and restore instead."""
+    cluster = small_cluster()
+    cluster.feature_level = 3
+    for node, version in zip(cluster.nodes, ("", "0.3.0", "0.3.0"), strict=True):
+        node.version = version
+    admin.clusters = [cluster]
+    result = run("upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
+    assert (Exit.PRECONDITION, []) == (result.exit_code, admin.changes)
+    assert "n2 runs 0.3.0" in result.stderr
+    assert "raftcache backup save" in result.stderr
+
+
+def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The upgrade goes to the release, whether the command or a node runs it."""
+    cluster = small_cluster()
+    for command, node in (("0.9.0", "0.9.0.dev0"), ("0.9.0.dev0", "0.9.0")):
+        monkeypatch.setattr(rolling, "VERSION", command)
+        cluster.nodes[0].version = node
+        assert "0.9.0" == rolling.release_for(cluster, None)
+
+
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
     """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
     assert Exit.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
