@@ -23,7 +23,7 @@ PROBLEMS: Final = {
     "members_differ": "wait; if it lasts: docs/operating/stuck-change.md",
     "uneven_timeouts": "`raftcache doctor` lists the settings that differ",
     "certificate_expired": "renew it before any node restarts: docs/operating/certificates.md",
-    "restoring": "wait for it to end: docs/operating/restore.md",
+    "restoring": "run `raftcache backup restore LOCATION`, or wait if it is running: docs/operating/restore.md",
     "node_problem": "`raftcache events` and the node's log say more",
 }
 """These make the cluster unhealthy."""

@@ -265,7 +265,7 @@ def test_replica_directories_of_removed_replicas_are_deleted(place: tuple[Disk, 
 @pytest.mark.parametrize("start_over", [False, True])
 @pytest.mark.parametrize(
     ("found", "advice"),
-    [(1, "backup save"), (DATA_FORMAT - 1, "backup restore"), (DATA_FORMAT + 1, "newer release again")],
+    [(1, "backup save"), (DATA_FORMAT - 1, "init --for-restore"), (DATA_FORMAT + 1, "newer release again")],
 )
 def test_directory_of_another_format_is_refused_untouched(
     tmp_path: Path, found: int, advice: str, start_over: bool
