@@ -9,6 +9,8 @@ Rules of this file:
 - at most `WINDOW` numbers are in use, from the first one out: the shard refuses more. Callers that find the window full wait;
 - a ticket may be given back while a copy of the write is still under way. Each write tells the shard the first number still out, and the
   shard never applies a lower one;
+- a signal handler may raise between any two lines, so that a ticket is never given back. After that a session whose window is full is
+  replaced instead of waited for. Writes that have its tickets go on using it;
 - sessions are a process's own: two processes that number their writes in one session would get each other's answers.
 """
 
@@ -26,7 +28,7 @@ WINDOW = 1024
 class WriteSession:
     """One session. Invariant: all numbers below `first_unacked` were given back, and it was not."""
 
-    __slots__ = ("first_unacked", "id", "next", "out", "shard")
+    __slots__ = ("first_unacked", "id", "interrupted", "next", "out", "shard")
 
     def __init__(self, shard: int, session_id: int) -> None:
         self.shard = shard
@@ -36,6 +38,8 @@ class WriteSession:
         self.first_unacked = 1
         self.out: set[int] = set()
         """Numbers not given back."""
+        self.interrupted = False
+        """A caller was interrupted, so `first_unacked` may never advance again."""
 
     def room(self) -> int:
         """How many more tickets there are right now."""
@@ -88,7 +92,9 @@ class WriteSessions:
                 session.next = sequence + 1
                 session.out.add(sequence)
                 return Ticket(session, sequence)
-            if session is None and not place.opening:
+            if session is not None and session.interrupted:
+                self.expired(session)
+            if place.session is None and not place.opening:
                 place.opening = True
                 return None
             waiter = self._new_waiter()
@@ -147,6 +153,16 @@ class WriteSessions:
             place = self._places[session.shard]
             if place.session is session:
                 place.session = None
+                place.wake(len(place.waiters))
+
+    def on_interrupt(self) -> None:
+        """A call has ended with an exception from outside, and may have lost a ticket or the task of opening a session."""
+        with self._lock:
+            for place in list(self._places.values()):
+                if place.session is not None:
+                    place.session.interrupted = True
+                # If another caller is opening a session, there will be two. The later one replaces the earlier one.
+                place.opening = False
                 place.wake(len(place.waiters))
 
     def idle(self) -> list[WriteSession]:

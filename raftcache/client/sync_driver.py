@@ -20,6 +20,7 @@ from raftcache.client.options import Options
 from raftcache.client.sessions import WriteSessions
 from raftcache.client.steps import ClientCall, Flow, Pause, Together, WaitFor
 from raftcache.clock import SystemClock
+from raftcache.errors import RaftCacheError
 
 T = TypeVar("T")
 
@@ -143,6 +144,10 @@ class SyncDriver:
         except StopIteration as stop:
             result: T = stop.value
             return result
+        except BaseException as error:
+            if self.core.sessions is not None and not isinstance(error, RaftCacheError):
+                self.core.sessions.on_interrupt()
+            raise
         finally:
             flow.close()
 

@@ -1,11 +1,15 @@
 """Tickets and windows: the client's side of exactly-once."""
 
 import threading
+import uuid
 from random import Random
 
 import pytest
 
+from raftcache import Client
 from raftcache.client.sessions import WINDOW, Ticket, WriteSessions
+from tests.client.conftest import PATIENCE_SECONDS
+from tests.support.cluster import Cluster
 
 
 @pytest.fixture
@@ -143,3 +147,25 @@ def test_threads_share_a_session() -> None:
         thread.join()
     assert list(range(1, 2401)) == sorted(taken)
     assert [2401] == [session.first_unacked for session in sessions.idle()]
+
+
+@pytest.mark.parametrize("writes_before", [0, 1])
+def test_writes_go_on_after_an_interrupt_has_lost_a_ticket(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, writes_before: int
+) -> None:
+    """A signal handler raises just after a write has got its ticket, or the task of opening the session."""
+    take, key = WriteSessions.take, uuid.uuid4().hex
+
+    def interrupted_take(sessions: WriteSessions, shard: int) -> None:
+        take(sessions, shard)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("raftcache.client.sessions.WINDOW", 4)
+    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc:
+        for _ in range(writes_before):
+            rc.put(key, b"0")
+        with monkeypatch.context() as patch:
+            patch.setattr(WriteSessions, "take", interrupted_take)
+            with pytest.raises(KeyboardInterrupt):
+                rc.incr(key)
+        assert list(range(1, 11)) == [rc.incr(key) for _ in range(10)]
