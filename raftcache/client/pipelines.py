@@ -32,6 +32,8 @@ T = TypeVar("T")
 
 PipelineStream = MessageStream[PipelineRequest, PipelineResponse]
 
+_ALREADY_OPEN = "the pipeline is already open: share it inside one block, or call `pipeline()` for each block"
+
 
 class Pipeline(PipelineMethods):
     """Many operations in flight at once on one stream; made by `Client.pipeline`.
@@ -44,7 +46,7 @@ class Pipeline(PipelineMethods):
     waits while `window` operations are unanswered. Operations on one key take effect in the order in which they were enqueued.
 
     Nothing is repeated: when the stream breaks, writes without an answer fail with `AmbiguousResult`. Leaving the block waits
-    for all answers; leaving it by an exception does not. Safe with threads.
+    for all answers; leaving it by an exception does not. Safe with threads. Entering it while it is open raises `RuntimeError`.
     """
 
     def __init__(self, driver: SyncDriver, timeout: float, window: int) -> None:
@@ -57,8 +59,28 @@ class Pipeline(PipelineMethods):
         self._more = threading.Condition(lock)
         """Notified when there is something to send, or the pipeline is finished."""
         self._state: PipelineState[Future[Any]] | None = None
+        self._in_block = threading.Lock()
+        """Held from the start of a `with` block to its end."""
 
     def __enter__(self) -> Self:
+        if not self._in_block.acquire(blocking=False):
+            raise RuntimeError(_ALREADY_OPEN)
+        try:
+            self._open()
+        except BaseException:
+            self._in_block.release()
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self._close(wait=kind is None)
+        finally:
+            self._in_block.release()
+
+    def _open(self) -> None:
         # A stream to a node that is not there would fail at the first operation. This one answered just now.
         core = self._driver.core
         endpoint = self._driver.run(ping(core, timeout=self._timeout)).address
@@ -68,11 +90,8 @@ class Pipeline(PipelineMethods):
         self._reader = threading.Thread(target=self._read, args=(state,), name="raftcache-pipeline", daemon=True)
         self._writer.start()
         self._reader.start()
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def _close(self, *, wait: bool) -> None:
         state = self._state
         assert state is not None
         if self._driver.process_id != os.getpid():
@@ -81,9 +100,9 @@ class Pipeline(PipelineMethods):
             with self._changed:
                 state.closing = True
                 self._more.notify()
-                while kind is None and not state.finished():
+                while wait and not state.finished():
                     self._changed.wait()
-            if kind is None:
+            if wait:
                 self._reader.join(GRACE_SECONDS)  # for the node to end the stream as well
         finally:
             self._stream.cancel("the pipeline was ended")
@@ -170,9 +189,28 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._carrier: _Carrier[asyncio.Future[Any]] | None = None
         self._room = asyncio.Event()
         """Set by every answer: there may be room."""
-        self._tasks = asyncio.TaskGroup()
+        self._in_block = False
 
     async def __aenter__(self) -> Self:
+        if self._in_block:
+            raise RuntimeError(_ALREADY_OPEN)
+        self._in_block = True
+        try:
+            await self._open()
+        except BaseException:
+            self._in_block = False
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            await self._close(wait=kind is None)
+        finally:
+            self._in_block = False
+
+    async def _open(self) -> None:
         # As in `Pipeline`.
         endpoint = (await self._driver.run(ping(self._driver.core, timeout=self._timeout))).address
         core = self._driver.core
@@ -181,19 +219,16 @@ class AsyncPipeline(AsyncPipelineMethods):
             endpoint, self._timeout, self._window, core.clock, core.options.namespace
         )
         carrier = self._carrier = _Carrier(state, self._on_settled)
-        await self._tasks.__aenter__()
+        self._tasks = await asyncio.TaskGroup().__aenter__()
         self._tasks.create_task(carrier.write(stream), name="raftcache-pipeline-writer")
         reading = self._tasks.create_task(carrier.read(stream), name="raftcache-pipeline-reader")
         reading.add_done_callback(carrier.finish)
-        return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def _close(self, *, wait: bool) -> None:
         assert self._carrier is not None
         self._carrier.state.closing = True
         self._carrier.more.set()
-        if kind is not None:
+        if not wait:
             self._stream.cancel("the pipeline was ended")
         # The body's exception is not the group's: it would come out wrapped.
         await self._tasks.__aexit__(None, None, None)

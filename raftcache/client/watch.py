@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -87,6 +88,13 @@ class _Inbox:
         self._before = self._after = create.position
         """The positions around `_events`."""
         self._entered = self._closed = False
+        self._unused = threading.Lock()
+        """Acquired by the first `with` block, and never released."""
+
+    def _claim(self) -> None:
+        """Raises: `RuntimeError` for a second block, which would discard the events that the first one has not taken."""
+        if not self._unused.acquire(blocking=False):
+            raise RuntimeError("a watch is entered only once: call `watch()` for each block")
 
     def _position(self) -> str:
         if self._taken == len(self._events):
@@ -151,6 +159,7 @@ class Watch(_Inbox):
         self._stream.close()
 
     def __enter__(self) -> Self:
+        self._claim()
         try:
             if self._driver.core.routes.table is None:
                 self._driver.run(ping(self._driver.core, timeout=self._timeout))  # learns of the other nodes
@@ -215,6 +224,7 @@ class AsyncWatch(_Inbox):
         self._stream.close()
 
     async def __aenter__(self) -> Self:
+        self._claim()
         try:
             if self._driver.core.routes.table is None:
                 await self._driver.run(ping(self._driver.core, timeout=self._timeout))

@@ -193,3 +193,30 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
         async with rc_of_loop.pipeline() as pipeline_of_loop:
             await pipeline_of_loop.get(name)
     assert [own, own] == meant
+
+
+def test_an_open_pipeline_is_not_entered_again(client: Client, name: str) -> None:
+    """The second block is refused, the first one goes on, and the object can be used again after it."""
+    pipeline = client.pipeline()
+    for count in (1, 2):
+        with pipeline:
+            with pytest.raises(RuntimeError, match="already open"):
+                pipeline.__enter__()
+            future = pipeline.incr(name)
+        assert count == future.result(0)
+
+
+async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Cluster, name: str) -> None:
+    """A second task is refused even while the first one is still connecting."""
+    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc:
+        pipeline = rc.pipeline()
+
+        async def increment() -> int:
+            async with pipeline:
+                future = await pipeline.incr(name)
+            return future.result()
+
+        first, second = await asyncio.gather(increment(), increment(), return_exceptions=True)
+        assert 1 == first
+        assert "already open" in str(second)
+        assert 2 == await increment()

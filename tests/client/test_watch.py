@@ -124,3 +124,13 @@ def test_a_watch_outlives_its_node(cluster: Cluster, name: str) -> None:
             assert expected == [event.value for event in islice(watch, 3)]
         finally:
             cluster.restart(node)
+
+
+def test_an_open_watch_is_not_entered_again(client: Client, name: str) -> None:
+    """A second block would discard the events that the first one has not taken yet."""
+    with client.watch(prefix=f"{{{name}}}") as watch:
+        client.txn(then=[ops.put(f"{{{name}}}1", b"1"), ops.put(f"{{{name}}}2", b"2")])
+        assert b"1" == next(watch).value
+        with pytest.raises(RuntimeError, match="only once"):
+            watch.__enter__()
+        assert b"2" == next(watch).value
