@@ -8,7 +8,8 @@
 import base64
 import json
 import math
-from collections.abc import Iterator
+import uuid
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from typing import IO, TYPE_CHECKING
@@ -20,18 +21,21 @@ from raftcache.cli.exits import Failure
 from raftcache.cli.failures import failure_of, reported
 from raftcache.cli.options import Target, keys_options, text_bytes
 from raftcache.cli.output import JSON, bytes_document, note, output_option, write_json
-from raftcache.clock import SystemClock
+from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, RaftCacheError
 
 if TYPE_CHECKING:
     from raftcache.client.ops import Operation
     from raftcache.client.results import PutResult
+    from raftcache.client.sync_client import Client
 
 BATCH_LINES = 500
 BATCH_BYTES = 1 << 20
 """Half and a quarter of what a node takes by default."""
 LINE_BYTES_MAX = 128 << 20
 """The largest value, with every byte escaped as six."""
+PROBE_EXPIRY_MS = 4_102_444_800_000
+"""The year 2100."""
 FIELDS = {"key", "value", "expire_at_ms"}
 
 
@@ -93,10 +97,40 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
         _import_lines(click.File("rb")(source, ctx=click.get_current_context()), target, output)
 
 
+class _ExpiryCheck:
+    """Decides which lines have expired. The local clock may be wrong, so no line is dropped until the cluster has told its time."""
+
+    def __init__(self, client: "Client") -> None:
+        self._client = client
+        self._clock = SystemClock()
+        self._offset_ms: int | None = None
+        """The cluster's time of day minus the local monotonic time, once it is known."""
+
+    def has_expired(self, at_ms: int) -> bool:
+        """Whether this time of day, in milliseconds since 1970, has passed. Raises: `RaftCacheError`."""
+        if self._offset_ms is None:
+            if at_ms > self._clock.wall_ms():
+                return False
+            self._offset_ms = self._cluster_time_ms() - self._clock.monotonic_ns() // NS_PER_MS
+        return at_ms <= self._offset_ms + self._clock.monotonic_ns() // NS_PER_MS
+
+    def _cluster_time_ms(self) -> int:
+        """No call returns the time of day. It follows from the TTL of a temporary key that expires at a known time."""
+        from raftcache.client.ops import get, put
+        from raftcache.client.results import Entry
+
+        key = f"raftcache-import-clock:{uuid.uuid4().hex}"
+        probe = put(key, b"", ttl=datetime.fromtimestamp(PROBE_EXPIRY_MS / 1000, UTC))
+        _, entry = self._client.txn(then=[probe, get(key)]).results
+        self._client.delete(key)
+        assert isinstance(entry, Entry), "the transaction reads the key that it has written"
+        return PROBE_EXPIRY_MS - round(entry.ttl * 1000)
+
+
 def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     imported = expired = 0
     with reported(writes=True), open_client(target) as client:
-        for batch in _batches(file):
+        for batch in _batches(file, _ExpiryCheck(client).has_expired):
             puts = {number: put for number, put in batch.items() if put is not None}
             for number, outcome in zip(puts, client.batch(list(puts.values())), strict=True):
                 if isinstance(outcome, RaftCacheError):
@@ -111,7 +145,7 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
         click.echo(f"imported {imported:,} keys" + (f"; skipped {expired:,} that have expired" if expired else ""))
 
 
-def _batches(file: IO[bytes]) -> "Iterator[dict[int, Operation[PutResult] | None]]":
+def _batches(file: IO[bytes], has_expired: Callable[[int], bool]) -> "Iterator[dict[int, Operation[PutResult] | None]]":
     """The puts by line number. Raises: `Failure` at a bad line, after all before it."""
     batch: dict[int, Operation[PutResult] | None] = {}
     size = 0
@@ -119,7 +153,7 @@ def _batches(file: IO[bytes]) -> "Iterator[dict[int, Operation[PutResult] | None
         if line.isspace():
             continue
         try:
-            batch[number] = _put_of(line)
+            batch[number] = _put_of(line, has_expired)
         except (ValueError, RecursionError, InvalidRequest) as error:
             yield batch
             hint = (
@@ -135,7 +169,7 @@ def _batches(file: IO[bytes]) -> "Iterator[dict[int, Operation[PutResult] | None
     yield batch
 
 
-def _put_of(line: bytes) -> "Operation[PutResult] | None":
+def _put_of(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutResult] | None":
     """None if it has expired. Raises: `ValueError`, `InvalidRequest`."""
     from raftcache.client.ops import put
     from raftcache.kv.lifetime import TtlKind, check_ttl
@@ -149,7 +183,7 @@ def _put_of(line: bytes) -> "Operation[PutResult] | None":
     if not isinstance(at_ms, int):
         raise ValueError('"expire_at_ms" is a whole number or null')
     check_ttl(at_ms, TtlKind.UNTIL)
-    return put(key, value, ttl=datetime.fromtimestamp(at_ms / 1000, UTC)) if at_ms > SystemClock().wall_ms() else None
+    return None if has_expired(at_ms) else put(key, value, ttl=datetime.fromtimestamp(at_ms / 1000, UTC))
 
 
 def _bytes_of(field: object) -> bytes:

@@ -71,4 +71,4 @@ def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
 def test_an_import_of_several_batches_has_every_line() -> None:
     """Once, and in order."""
     file = BytesIO(b'{"key": "k", "value": ""}\n' * (BATCH_LINES + 1))
-    assert list(range(1, BATCH_LINES + 2)) == [number for batch in _batches(file) for number in batch]
+    assert list(range(1, BATCH_LINES + 2)) == [number for batch in _batches(file, lambda _: False) for number in batch]

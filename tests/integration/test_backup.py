@@ -178,6 +178,20 @@ def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
 
 
 @pytest.mark.interpreted
+def test_the_cluster_decides_which_imported_lines_have_expired(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command's clock is a day ahead: a line with an hour left is imported, and an expired one overwrites nothing."""
+    command(old, "namespace", "create", "ahead")
+    now_ms = SystemClock().wall_ms()
+    monkeypatch.setattr(SystemClock, "wall_ms", lambda _: now_ms + 86_400_000)
+    times_ms = {"alive": now_ms + 3_600_000, "expired": now_ms - 3_600_000}
+    lines = "\n".join(json.dumps({"key": key, "value": "new", "expire_at_ms": at}) for key, at in times_ms.items())
+    with client(old, "ahead") as rc:
+        rc.put("expired", b"kept")
+        assert "imported 1 keys; skipped 1" in command(old, "import", "--namespace", "ahead", stdin=lines)
+        assert [(b"alive", b"new"), (b"expired", b"kept")] == [(entry.key, entry.value) for entry in rc.scan()]
+
+
+@pytest.mark.interpreted
 def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The pipe takes an hour for each line."""
     with client(old) as rc:
