@@ -9,7 +9,7 @@ Rules of this file:
 Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it jump.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final
 
@@ -108,6 +108,8 @@ class KeyTable:
         self.work_bytes = 0
         """A running total of the bytes of records that were read or written, with `RECORD_WORK_BYTES` for each. A MiB of it takes
         about a millisecond. It says when to pause between two commands, and decides no state."""
+        self.rest: Iterator[None] | None = None
+        """Work that the current command has left to the machine, which may pause wherever it yields. Only the end of leases has any."""
         self.audited_to = b""
         self.audited_sum = 0
         """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
@@ -341,7 +343,8 @@ class KeyTable:
         """Removes a key that is about to be overwritten, if it is expired; whether it was. An expired lease goes as a whole."""
         lease = lease_of(record)
         if lease and not leases.lives(self, lease):
-            leases.end(self, lease, ChangeKind.EXPIRED)
+            for _ in leases.end(self, lease, ChangeKind.EXPIRED):
+                pass
         elif 0 < expiry_of(record) <= self.clock_ms:
             self.discard(key, namespace, ChangeKind.EXPIRED)
         else:

@@ -15,6 +15,7 @@ Rules of this file:
 - nothing here takes a revision: records change at the revision of the command that calls.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from struct import Struct, pack, unpack
@@ -38,7 +39,7 @@ LOCKS: Final = 4
 FENCES: Final = 5
 
 LEASE_KEYS_MAX: Final = 256
-"""They vanish in one step of the event loop, of a few milliseconds."""
+"""With small values they are removed in one step of the event loop, of a few milliseconds."""
 LOCK_CLAIMS_MAX: Final = 1024
 """The holder and its waiters. Each arrival rewrites the queue, 8 KiB at most."""
 LOCK_VALUE_BYTES_MAX: Final = 1024
@@ -143,30 +144,38 @@ def grant(table: "KeyTable", slot: Slot, terms: Terms) -> int:
     return lease
 
 
-def end(table: "KeyTable", lease: int, kind: ChangeKind) -> int:
-    """Remove a stored lease, its keys and its claim. Returns the number of its keys."""
+def end(table: "KeyTable", lease: int, kind: ChangeKind) -> Iterator[None]:
+    """Removes a stored lease, its claim and its keys, and yields after each key.
+
+    The lease goes first. So from the first yield on, readers miss all of its keys.
+    """
     key = key_of(lease)
     entry = table.stored(key, LEASES)
     assert entry is not None, f"lease {lease} ends, and is not there"
     listed = members(table, lease)
-    # The list goes first, or each key would rewrite it.
+    # The list goes before the keys, or each key would rewrite it.
     if listed:
         table.discard(key, MEMBERS, kind)
-    for namespace, member in listed:
-        table.discard(member, namespace, kind)
     table.discard(key, LEASES, kind)
     if lock := Terms.decode(entry.value).lock:
         _store_claims(table, lock, [claim for claim in claims(table, lock) if claim != lease])
-    return len(listed)
+    for namespace, member in listed:
+        table.discard(member, namespace, kind)
+        yield
 
 
-def expire(table: "KeyTable", keys: list[bytes]) -> None:
-    """End the expired leases with these keys, at a revision each. Stops after `LEASE_KEYS_MAX` members; the leader asks again."""
+def expire(table: "KeyTable", keys: list[bytes]) -> Iterator[None]:
+    """Ends the expired leases with these keys, at a revision each, and yields as `end` does.
+
+    It begins no further lease after `LEASE_KEYS_MAX` members; the leader asks again.
+    """
     removed = 0
     for key in keys:
         if removed < LEASE_KEYS_MAX:
             table.next_revision()
-            removed += end(table, int.from_bytes(key[-8:]), ChangeKind.EXPIRED)
+            for _ in end(table, int.from_bytes(key[-8:]), ChangeKind.EXPIRED):
+                removed += 1
+                yield
 
 
 # --- Their keys -----------------------------------------------------------------------------------------------------

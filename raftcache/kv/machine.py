@@ -5,8 +5,9 @@ only when nothing can refuse it any more; a command that is refused changes noth
 equal on every replica. Around that stand the shard's revision, its clock, the slots it owns, its sessions, and the
 state hash, all of them functions of the log.
 
-A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two commands, and `resume`
-goes on. Where it pauses changes no result. Meanwhile the machine may be read, and shows the commands so far; it cannot be flushed.
+A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two commands, or
+while the keys of a lease are removed, and `resume` goes on. Where it pauses changes no result.
+Meanwhile the machine may be read, and shows the commands so far; it cannot be flushed.
 
 Rules of this file:
 - deterministic: no clock, no randomness, no order but that of the log and of keys. Failure messages may quote state,
@@ -113,6 +114,8 @@ STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
 PUTS_AT_ONCE: Final = 64
 """Puts that are applied together without a pause. Each may replace a value of a MiB, which has to be read and verified."""
+COMMAND_STEP_BYTES: Final = 4 << 20
+"""A command that can be interrupted, which is the end of leases, does at least so much work before each pause."""
 NO_PAUSE: Final = 1 << 60
 
 
@@ -361,6 +364,10 @@ class Machine:
         index = Index(self.applied_index + 1)
         for _ in self._steps:
             self.pauses += 1
+            if self._keys.rest is not None:
+                # The changes of one revision are reported together, and no result leaves before its changes.
+                self._halted = False
+                return []
             self._end_step(index)
             break
         else:
@@ -376,7 +383,7 @@ class Machine:
         """Applies `commands` of the log entry `index`, and appends their results to `results`. `position` is the first
         command's place in the entry.
 
-        It yields whenever the work limit is reached, but never after the last command.
+        It yields whenever the work limit is reached, but never after the last command has ended.
         """
         keys = self._keys
         for command in commands:
@@ -394,7 +401,21 @@ class Machine:
                 yield from self._apply_puts(operation, results)
             else:
                 results.append(self._execute(command, index, position))
+            if keys.rest is not None:
+                yield from self._finish_command(keys.rest, results[-1])
             position += 1
+
+    def _finish_command(self, rest: Iterator[None], result: Result) -> Iterator[None]:
+        """Does the work that a command has left in `KeyTable.rest`, and puts the revision that it reaches into the command's result."""
+        keys = self._keys
+        begun_bytes = keys.work_bytes
+        for _ in rest:
+            if keys.work_bytes >= max(self._pause_at, begun_bytes + COMMAND_STEP_BYTES):
+                yield
+                begun_bytes = keys.work_bytes
+        keys.rest = None
+        assert isinstance(result, WriteResult), f"a command that left work has the result {result}"
+        result.revision = keys.revision
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command of a session, or returns the result that its first attempt had."""

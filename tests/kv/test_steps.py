@@ -9,6 +9,7 @@ from raftcache.ids import Index
 from raftcache.kv import changes, evaluation, key_table, scan
 from raftcache.kv.changes import Changes
 from raftcache.kv.codec import PutRun, encode_batch
+from raftcache.kv.leases import LEASES, key_of
 from raftcache.kv.lifetime import TtlKind
 from raftcache.kv.machine import PUTS_AT_ONCE
 from raftcache.kv.operations import (
@@ -28,7 +29,7 @@ from raftcache.kv.operations import (
     SessionStamp,
     Transaction,
 )
-from raftcache.kv.results import LeaseResult
+from raftcache.kv.results import GetResult, LeaseResult
 from raftcache.kv.slots import SHARD_WIDE, slot_of
 from raftcache.node.history import History
 from tests.kv.shard import TERM, Shard
@@ -119,3 +120,33 @@ def test_end_of_a_large_lease_does_not_keep_all_its_values(monkeypatch: pytest.M
     assert 0 == shard.machine.record_count
     assert [(True, 0)] == [(data_bytes < 12 * len(VALUE), kept) for data_bytes, kept in sizes]
     assert shard.machine.revision == history.floor
+
+
+@pytest.mark.parametrize("revoked", [True, False], ids=["revoked", "expired"])
+def test_end_of_a_large_lease_pauses_and_stays_atomic(revoked: bool) -> None:
+    """No step reads all values of the lease. Its keys vanish together, are reported together, and the state is as without pauses."""
+    value, keys = bytes(1 << 20), KEYS[:16]
+    whole, paused = Shard(), Shard()
+    for shard in (whole, paused):
+        granted = shard.one(GrantLease(keys[0], 1_000))
+        assert isinstance(granted, LeaseResult)
+        shard.run(*[Put(key, value, lease=granted.lease) for key in keys])
+        shard.machine.flush()
+    end = RevokeLease(granted.lease) if revoked else Expire(TERM, [key_of(granted.lease)], LEASES)
+    commands = [Command(end, slot_of(keys[0]) if revoked else SHARD_WIDE)]
+    data = encode_batch(commands, proposed_ms=whole.machine.clock_ms + (0 if revoked else 2_000))
+    machine, index = paused.machine, Index(whole.machine.applied_index + 1)
+    reported: list[Changes] = []
+    machine.subscribe(lambda _, step: reported.append(step))
+    work_bytes = [machine.table.work_bytes]
+    results = machine.apply(index, TERM, data, 1)
+    while machine.mid_entry:
+        work_bytes.append(machine.table.work_bytes)
+        assert [GetResult(machine.revision, None)] * len(keys) == [machine.read(Get(key), slot_of(key)) for key in keys]
+        work_bytes.append(machine.table.work_bytes)
+        results += machine.resume(1)
+    work_bytes.append(machine.table.work_bytes)
+    assert max(after - before for before, after in zip(work_bytes[::2], work_bytes[1::2], strict=True)) < 6 * len(value)
+    assert whole.machine.apply(index, TERM, data) == results
+    assert (whole.machine.state_hash, 0) == (machine.state_hash, machine.record_count)
+    assert [keys] == [[key for key in step.keys if key in keys] for step in reported]

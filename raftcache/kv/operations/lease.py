@@ -118,7 +118,7 @@ class RevokeLease(_ById):
         lived = leases.lives(table, self.lease)
         if lived:
             table.next_revision()
-            leases.end(table, self.lease, ChangeKind.DELETED)
+            table.rest = leases.end(table, self.lease, ChangeKind.DELETED)
         return WriteResult(table.revision, deleted=lived)
 
     @staticmethod

@@ -84,7 +84,7 @@ class Expire(KeyUpkeep):
         keys = table.within_one_step(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == leases.LEASES:
-            leases.expire(table, expired)
+            table.rest = leases.expire(table, expired)
         else:
             table.remove(expired, self.namespace, ChangeKind.EXPIRED)
 
