@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget, TimeBudget
+from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget, TimeBudget, WorkBudget
 from tests.simulation.clock import ManualClock
 
 
@@ -42,6 +42,23 @@ def test_budget_is_spent_when_its_time_has_passed() -> None:
     clock.advance_ns(1)
     assert budget.spent()
     budget.restart()
+    assert not budget.spent()
+
+
+def test_work_budget_ends_with_its_time_but_not_before_the_first_step() -> None:
+    """Steps that count little and take long end the turn too. The time of each turn runs from its first question."""
+    clock = ManualClock()
+    budget = WorkBudget(clock, 100)
+    for _ in range(2):
+        clock.advance_ns(TURN_BUDGET_NS)
+        assert not budget.spent()
+        budget.charge(1)
+        assert not budget.spent()
+        clock.advance_ns(TURN_BUDGET_NS)
+        assert budget.spent()
+        budget.restart()
+    assert not budget.spent()
+    clock.advance_ns(TURN_BUDGET_NS)
     assert not budget.spent()
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import BatchTooLarge
-from raftcache.ids import Index
+from raftcache.ids import Index, Revision, Slot
 from raftcache.kv import changes, evaluation, key_table, scan
 from raftcache.kv.changes import Changes
 from raftcache.kv.codec import PutRun, encode_batch
@@ -22,6 +22,7 @@ from raftcache.kv.operations import (
     Operation,
     Put,
     PutMany,
+    PutManyResult,
     Renew,
     Result,
     RevokeLease,
@@ -70,6 +71,14 @@ def test_entry_that_pauses_everywhere_equals_one_that_does_not() -> None:
         results = [result for step in steps for result in step]
         outcomes.append((results, list(told), machine.applied_index, machine.state_hash, machine.table_hashes()))
     assert outcomes[0] == outcomes[1]
+
+
+def test_long_put_many_names_the_refused_puts_by_their_place_in_the_whole() -> None:
+    """The gateway sends exactly these puts again, and acknowledges all others."""
+    slot = slot_of(KEYS[0])
+    shard, foreign = Shard(ranges=((slot, Slot(slot + 1)),)), (1, PUTS_AT_ONCE, 2 * PUTS_AT_ONCE + 5)
+    keys = [b"elsewhere" if place in foreign else key for place, key in enumerate(KEYS)]
+    assert PutManyResult(Revision(len(keys) - len(foreign)), len(keys), foreign) == shard.one(PutMany(keys, keys))
 
 
 @pytest.mark.interpreted

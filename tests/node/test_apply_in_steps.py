@@ -1,6 +1,8 @@
 """Costly log entries are applied over several turns, within a bounded amount of work and memory for each."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
 
 import pytest
 
@@ -10,6 +12,7 @@ from raftcache.kv.operations import Append, IncrementResult, Operation, Scan, Ti
 from raftcache.kv.slots import slot_of
 from raftcache.node import engine
 from raftcache.node.reads import READ_BYTES_PER_TURN
+from raftcache.raft.messages import InstallSnapshot
 from tests.node.nodes import SHARD, Node, Nodes
 
 VALUE = bytes(64 << 10)
@@ -38,6 +41,32 @@ def one_node(**settings: int) -> tuple[Nodes, Node]:
     node = nodes.lead()
     nodes.put(node, b"trail", VALUE)
     return nodes, node
+
+
+@contextmanager
+def paused(node: Node, condition: Callable[[], bool]) -> Iterator[None]:
+    """Inside the block, the node's event loop runs no callback while `condition` holds."""
+    step = node.scheduler.step
+    with patch.object(node.scheduler, "step", lambda: not condition() and step()):
+        yield
+
+
+def follower_in_mid_entry() -> tuple[Nodes, Node]:
+    """A cluster with a follower that has applied a part of a costly entry, and has more of them waiting."""
+    nodes = Nodes(3, apply_bytes_per_turn=TURN_BYTES)
+    leader = nodes.lead()
+    follower = next(node for node in nodes if node is not leader)
+    nodes.put(leader, b"trail", VALUE)
+    nodes.isolate(follower)
+    for _ in range(3):
+        for _ in range(50):
+            nodes.ask(leader, Append(b"trail", b"x"), run=False)
+        nodes.run()
+    nodes.heal()
+    with paused(follower, lambda: machine_of(follower).mid_entry):
+        nodes.until(lambda: machine_of(follower).mid_entry, "the follower to begin")
+    assert 1 < len(follower.replica().unapplied)
+    return nodes, follower
 
 
 def test_appends_to_a_large_value_take_many_short_turns() -> None:
@@ -124,6 +153,16 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
     assert [asked[0].reply.index] == [each and each.index for each in flushed]
 
 
+def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
+    """While a replica catches up with costly entries, a turn would otherwise hardly ever end between two of them."""
+    nodes, follower = follower_in_mid_entry()
+    machine, flushed = machine_of(follower), []
+    current = machine.applied_index + 1
+    follower.engine.upkeep.flush(follower.replica(), lambda: flushed.append(machine.flushed))
+    nodes.run()
+    assert [current] == [each and each.index for each in flushed]
+
+
 def test_stop_in_the_middle_of_an_entry_loses_nothing() -> None:
     """Half an entry is not taken for a clean state: the next start applies the entry exactly once."""
     nodes, node = one_node()
@@ -134,6 +173,29 @@ def test_stop_in_the_middle_of_an_entry_loses_nothing() -> None:
     node.start()
     nodes.lead()
     assert IncrementResult(102, len(VALUE) + 100) == nodes.ask(node, Append(b"trail", b"")).result  # type: ignore[arg-type]
+
+
+def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:
+    """The snapshot includes the entries that waited, so none of them is applied to its state."""
+    nodes, follower = follower_in_mid_entry()
+    leader, replaced = nodes.lead(), machine_of(follower)
+    source = leader.replica()
+    with paused(follower, lambda: True):
+        nodes.isolate(follower)
+        nodes.put(leader, b"missed")
+        leader.engine.checkpointing.begin(source)
+        nodes.run()
+        nodes.heal()
+        meta = source.log.snapshot()
+        assert meta is not None
+        message = InstallSnapshot(follower.replica().replica_id, source.replica_id, source.raft.term, meta)
+        leader.engine.snapshots.send(source, message)
+        nodes.run()
+    follower.scheduler.wait()
+    nodes.run()
+    assert replaced.mid_entry
+    assert (meta.index, False) == (machine_of(follower).applied_index, bool(follower.replica().stopped))
+    nodes.until(nodes.level, "the follower to catch up")
 
 
 def test_work_counts_towards_the_next_checkpoint() -> None:
