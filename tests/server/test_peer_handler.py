@@ -17,7 +17,7 @@ from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
 from raftcache.server.peer_handler import EARLY_NS, SETTLED_NS, HostHandler
 from raftcache.storage.data_directory import ADDRESSES, DataDirectory
 from raftcache.storage.disk import exit_process
-from raftcache.storage.peer_progress import PEER_PROGRESS
+from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile
 from tests.simulation.background import run_inline
 from tests.simulation.clock import ManualClock
 from tests.simulation.disk import SimulatedDisk
@@ -191,6 +191,28 @@ def test_progress_of_another_disk_survives_a_power_cut_soon() -> None:
     assert operations == disk.operations
     disk.crash(Random(1), power_cut=True)
     assert {TWO: (77, 9, 9)} == handler(disk)[0].book.met
+
+
+def test_progress_of_an_earlier_life_does_not_replace_the_newer_life() -> None:
+    """Lives are numbered at random, so the earlier one may have the higher number."""
+    disk = SimulatedDisk(Random(1))
+    made = advanced(disk, ManualClock())
+    made.book.met[TWO] = (33, 10, 9)
+    made.on_connected(TWO, MOVED)
+    disk.kill()
+    assert {TWO: (33, 10, 9)} == handler(disk)[0].book.met
+
+
+def test_each_node_keeps_its_own_record_of_progress_over_restarts() -> None:
+    """The nodes advance in another order after each start, and none overwrites the record of another."""
+    disk = SimulatedDisk(Random(1))
+    handler(disk)
+    for start, nodes in enumerate([(2, 3), (3,), (4,)]):
+        file = PeerProgressFile(disk, "data")
+        for node in nodes:
+            file.write(NodeId(node), (77, start, node))
+        file.close()
+    assert {2: (77, 0, 2), 3: (77, 1, 3), 4: (77, 2, 4)} == PeerProgressFile(disk, "data").found
 
 
 def test_progress_waits_for_a_sync_that_hangs() -> None:

@@ -277,3 +277,13 @@ def test_directory_of_another_format_is_refused_untouched(
         DataDirectory.open(OsDisk(), str(tmp_path), process_id=1, new_node_id=lambda: NodeId(1), start_over=start_over)
     assert {"identity.json", "lock"} == {path.name for path in tmp_path.iterdir()}
     assert identity == (tmp_path / "identity.json").read_bytes()
+
+
+@pytest.mark.parametrize("newer", ["identity.json", "identity.json.mirror"])
+def test_a_newer_format_in_one_copy_of_the_identity_is_refused(tmp_path: Path, newer: str) -> None:
+    """A newer release was interrupted between the two copies, or the disk lost the write of one."""
+    for name in ("identity.json", "identity.json.mirror"):
+        facts = {"feature_level": BASE, "cluster": 7, "node": 41, "incarnation": 3, "log_created": False}
+        (tmp_path / name).write_bytes(seal({"format_version": DATA_FORMAT + (name == newer), **facts}))
+    with pytest.raises(UnsupportedVersion, match=f"has format {DATA_FORMAT + 1}"):
+        DataDirectory.open(OsDisk(), str(tmp_path), process_id=1, new_node_id=lambda: NodeId(1))
