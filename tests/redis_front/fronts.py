@@ -96,9 +96,10 @@ class Fronts:
         shards: int = 1,
         settings: RedisSettings = PATIENT,
         limits: tuple[KvLimits, GatewaySettings] = LIMITS,
+        **engine_settings: int,
     ) -> None:
         self.limits = limits
-        self.nodes = Nodes(count, init=False)
+        self.nodes = Nodes(count, init=False, **engine_settings)
         self.settings = settings
         self.fronts: dict[Node, RedisFront] = {}
         self._timers: list[tuple[Node, int, Callable[[], None]]] = []

@@ -47,6 +47,13 @@ def test_what_a_script_returns_is_limited() -> None:
     assert 1 == wire.call(script("return 1"))
 
 
+def test_the_replies_of_one_slot_are_limited_together() -> None:
+    """Each reply fits, and the key is read only once. The transaction is refused before it writes."""
+    wire = small_limits()
+    reply = wire.pipeline("MULTI", "SET {t}flag 1", *["GET {t}page"] * 11, "EXEC")[-1]
+    assert (True, None) == ("limits.batch_reply_bytes_max" in reply, wire.call("GET {t}flag"))
+
+
 def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     """It has no effect, and it is sent to a leader only once."""
     fronts, jobs = Fronts(), []
@@ -56,6 +63,12 @@ def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     reply = wire.pipeline("MULTI", *["SETRANGE bitmap 0 x"] * 1100, "EXEC")[-1]
     assert (True, 1) == (reply.startswith("ERR the commands on one slot copy more"), len(jobs))
     assert b"\0" == wire.call("GETRANGE bitmap 0 0")
+
+
+def test_a_job_that_runs_again_is_charged_once() -> None:
+    """The script writes 30,000 of 50,000 allowed bytes, and starts over because it reads a key that it has not declared."""
+    text = "redis.call('set', KEYS[1], ('x'):rep(30000)) return redis.call('strlen', '{t}page')"
+    assert len(PAGE) == small_limits().call(script(text, "{t}large"))
 
 
 def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:

@@ -59,6 +59,22 @@ def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
     assert (1, True) == (len(calls), here.clock.monotonic_ns() - began_ns < 10**9)
 
 
+def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
+    """The node leads, so nothing can be lost on the way, although it answers nothing for three seconds."""
+    fronts = Fronts(1, settings=RedisSettings(), sync_inline_below_ns=-1)
+    node = fronts.nodes[1]
+    wire = fronts.connect(node)
+    wire.call("SET warm 1")
+    before = node.replica().commands_applied
+    node.scheduler.hold = True
+    wire.send("SET queued 1")
+    for _ in range(30):
+        fronts.tick()
+    assert before == node.replica().commands_applied
+    node.scheduler.hold = False
+    assert ([b"OK"], before + 1) == (wire.replies(1), node.replica().commands_applied)
+
+
 def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
     fronts = Fronts(settings=RedisSettings(deadline_ms=800))
