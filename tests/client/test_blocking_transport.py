@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from raftcache.client import blocking_connection, blocking_transport, pipeline_state, redial
-from raftcache.client.blocking_pool import CONNECTIONS_MAX, LENT_MAX
+from raftcache.client.blocking_pool import CONNECTIONS_MAX, IDLE_SECONDS_MAX, LENT_MAX
 from raftcache.client.blocking_transport import BlockingTransport
 from raftcache.client.errors import AmbiguousResult
 from raftcache.client.ops import PIPELINE
@@ -103,6 +103,18 @@ async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None
         await until(lambda: pool._idle)
         node.peers[0].hang_up()
         await until(lambda: blocking_connection.wait_for([pool._idle[0].socket], (), 0))
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        assert 2 == len(node.peers)
+
+
+async def test_a_connection_that_was_idle_for_long_is_not_used() -> None:
+    """The node is about to close it, so a write that was sent to it could have an unknown outcome."""
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        pool = transport._pools[node.endpoint]
+        await until(lambda: pool._idle)
+        pool._idle[0].heard_ns -= int(IDLE_SECONDS_MAX * 1e9)
+        pool._context.silence_ns = pool._idle[0].heard_ns
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         assert 2 == len(node.peers)
 

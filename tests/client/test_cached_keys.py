@@ -2,7 +2,9 @@
 
 import functools
 import importlib
+import io
 import os
+import struct
 import subprocess
 import sys
 import uuid
@@ -19,6 +21,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftcache import Client, cached
+from raftcache.client.cache_keys import spell
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.support.cluster import Cluster
 
@@ -95,6 +98,20 @@ def test_values_that_may_hide_state_are_refused(options: dict[str, Any]) -> None
             for argument in (value, [value], {"nested": value}):
                 with pytest.raises(TypeError, match="give `key`"):
                     run(argument)
+
+
+@pytest.mark.parametrize("ordered", [list, tuple, Point._make], ids=["list", "tuple", "namedtuple"])
+def test_the_order_of_a_sequence_is_part_of_its_key(ordered: Callable[[list[int]], object]) -> None:
+    """Only sets are sorted."""
+    assert spell(ordered([1, 2])) != spell(ordered([2, 1]))
+
+
+def test_a_time_zone_from_a_file_is_refused() -> None:
+    """It has no key, and prints as the file object that it was read from."""
+    header = struct.pack(">4s16x6I", b"TZif", 0, 0, 0, 0, 1, 4)
+    zone = ZoneInfo.from_file(io.BytesIO(header + struct.pack(">iBB4s", 0, 0, 0, b"UTC")))
+    with pytest.raises(TypeError, match="time zone"):
+        spell(NOON.replace(tzinfo=zone))
 
 
 @pytest.mark.parametrize("separator", [":", "-", "%3A", ""])

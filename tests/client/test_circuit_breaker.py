@@ -81,6 +81,15 @@ def test_a_probe_waits_briefly_and_an_answer_ends_the_outage(outage: Outage) -> 
     assert (True, TIMEOUT) == outage.call(1)
 
 
+def test_a_failed_probe_keeps_the_cluster_unasked_for_the_whole_pause(outage: Outage) -> None:
+    """The pause counts from the end of the probe, not from its start."""
+    outage.call(1)
+    outage.wait(SHARD_OPEN_SECONDS)
+    outage.call(1)
+    outage.wait(CLUSTER_OPEN_SECONDS - PROBE_SECONDS / 2)
+    assert (False, 0) == outage.call(2)
+
+
 def test_one_call_probes_at_a_time(outage: Outage) -> None:
     """Calls that begin while the probe waits do not ask."""
     outage.call(1)

@@ -1,13 +1,18 @@
 """When a holder renews, and when it gives up: in virtual time."""
 
+import os
 from threading import Event
+from typing import Any
 
 import pytest
 
-from raftcache import Lock, LockLost
+from raftcache import Lease, LeaseExpired, Lock, LockLost
+from raftcache.client.course import Core
 from raftcache.client.failure import overdue
+from raftcache.client.holding import LeaseContext
 from raftcache.client.leases import lock_factory
-from raftcache.v1.lease_pb2 import KeepAliveResponse, LockResponse, ObserveLockResponse
+from raftcache.v1.lease_pb2 import GrantLeaseResponse, KeepAliveResponse, LockResponse, ObserveLockResponse
+from tests.client.conftest import PATIENCE_SECONDS
 from tests.client.scripted import Scripted
 
 SILENCE = overdue("a node", sent=True)
@@ -64,3 +69,20 @@ def test_a_waiter_keeps_its_place_through_an_outage() -> None:
     answers = LockResponse(lease=7), *[SILENCE] * 3, KeepAliveResponse(), ObserveLockResponse(lease=7, token=1)
     script = Scripted(*answers, timeout=2)
     assert (7, []) == (acquired(script).id, script.answers)
+
+
+def test_a_decorated_function_that_has_lost_its_lease_raises() -> None:
+    """It has no `lost` to look at, unlike a `with` block of the same lease."""
+    script: Any = Scripted(GrantLeaseResponse(lease=7), *[SILENCE] * 100)
+    script.process_id, signals = os.getpid(), []
+
+    def new(core: Core, lost: Event) -> Lease[Event]:
+        signals.append(lost)
+        return Lease(core, lost, b"name", 15_000)
+
+    @LeaseContext(lambda: script, new)
+    def work() -> None:
+        assert signals[0].wait(PATIENCE_SECONDS)
+
+    with pytest.raises(LeaseExpired):
+        work()
