@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
+from raftcache.ids import ShardId
 from raftcache.kv.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.kv.operations.restore import SavedKey
 from raftcache.kv.position import Position
 from raftcache.kv.restored import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
-from raftcache.kv.slots import SLOT_COUNT
+from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.node import backups
 from raftcache.node.namespace_list import NamespaceChange
 from raftcache.node.restoration import RESTORING
@@ -192,6 +193,19 @@ def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: Nodes) -> Non
     nodes.ask(leader, GrantLease(b"k", 60_000))
     with pytest.raises(PreconditionFailed, match="leases or locks"):
         begin(nodes)
+
+
+def test_a_key_in_any_shard_prevents_a_restore() -> None:
+    """The other shard is empty."""
+    nodes = Nodes(1, shards=2)
+    node = nodes.lead()
+    nodes.lead(ShardId(2))
+    keys = {node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(20)}
+    for key in (keys[SHARD], keys[ShardId(2)]):
+        nodes.put(node, key)
+        with pytest.raises(PreconditionFailed, match="holds keys"):
+            begin(nodes)
+        nodes.ask(node, Delete(key))
 
 
 @pytest.fixture

@@ -7,8 +7,9 @@ import pytest
 from raftcache.errors import PreconditionFailed
 from raftcache.node.capacity import COPIES, Space, check_capacity
 from raftcache.node.directory import Directory
+from raftcache.node.op_filing import with_cancel
 from raftcache.node.op_steps import Facts, advance
-from raftcache.node.ops import Decommission, Drain, Goal, Label, Replace, Replicas
+from raftcache.node.ops import Decommission, Drain, Goal, Label, OpState, Replace, Replicas
 from raftcache.node.settings import MIB
 from tests.node.nodes import SHARD, administer
 from tests.node.test_op_steps import ONE, TWO, A, B, C, D, E, cluster, file
@@ -75,6 +76,21 @@ def test_room_that_an_older_op_needs_is_not_promised_again(begun: bool) -> None:
     check(directory, Replicas(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
     with pytest.raises(PreconditionFailed, match="shards 2"):
         check(directory, Replicas(TWO, "move", A, D), {D: ROOM_FOR_ONE})
+
+
+def test_an_older_op_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
+    """The receiver of a queued move has become full, and the new move goes elsewhere."""
+    check(file(cluster(), Replicas(ONE, "move", A, D)), Replicas(TWO, "move", A, E), {D: 0, E: ROOM_FOR_ONE})
+
+
+def test_an_op_that_is_being_cancelled_needs_no_room_for_what_it_has_not_begun() -> None:
+    """The decommission is taking back one of its two moves, and will never begin the other."""
+    directory = file(cluster(empty=1), Decommission((A,)))
+    directory = advance(directory, replace(Facts(2, set(directory.nodes)), space=Space({D: ROOM_FOR_ONE}, SIZES)))
+    (op,) = directory.open_ops()
+    directory = with_cancel(directory, op.id, 3, "")
+    assert OpState.CANCELLING is directory.ops[op.id].state
+    check(directory, Replicas(TWO, "move", B, D), {D: ROOM_FOR_ONE})
 
 
 def test_a_move_in_progress_is_no_lack_of_room() -> None:

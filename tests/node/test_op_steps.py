@@ -292,3 +292,12 @@ def test_a_queued_op_waits_for_a_repair_of_its_shard() -> None:
     directory = step(with_replica_change(file(cluster(), MOVE), ONE, action="add", node=E))
     assert ("queued", "op 2 to finish with shard 1") == (directory.ops[1].state, directory.ops[1].note)
     assert [D] == receivers(step(carried_out(directory)))
+
+
+@pytest.mark.parametrize(("blocked", "reached"), [(D, E), (E, D)])
+def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocked: NodeId, reached: NodeId) -> None:
+    """It does not wait for a link to one spare while another one could take the replica."""
+    directory = file(cluster(), Decommission((A,)))
+    facts = replace(Facts(2, set(directory.nodes)), blocked={shard: {blocked: "a link"} for shard in directory.shards})
+    shards = advance(directory, facts).shards
+    assert [reached, reached] == [shards[ONE].receiver(), shards[TWO].receiver()]
