@@ -102,7 +102,7 @@ def test_the_client_works_with_grpcio_and_protobuf_alone() -> None:
     # `sitecustomize` is the machine's own: Debian's Python brings one.
     ours = {"raftcache", "grpc", "google", "typing_extensions", "__main__", "sitecustomize", "usercustomize"}
     foreign = [top for top in found["tops"] if top not in ours and not top.startswith("_")]
-    assert [] == [top for top in foreign if "cython" not in top.lower() and "editable" not in top], foreign
+    assert [] == [top for top in foreign if not any(part in top.lower() for part in ("cython", "editable", "__mypyc"))]
 
 
 def test_the_stub_says_what_the_package_exports() -> None:

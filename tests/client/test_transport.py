@@ -250,6 +250,7 @@ def test_both_families_have_their_turn() -> None:
 # --- Calls ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or, if they are many, in a few: the node begins with the first while the others are being made."""
     writes: list[int] = []

@@ -44,6 +44,7 @@ def test_what_is_compared_counts() -> None:
     assert Transaction(conditions=(condition,) * 3).request_bytes() > 3 * len(mebi)
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("kind", [kind for kind in KINDS.values() if issubclass(kind, KeyOperation)])
 def test_everything_long_counts(kind: type[KeyOperation]) -> None:
     """Also of an operation that is new, and that no other test here names."""

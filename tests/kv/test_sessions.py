@@ -416,6 +416,7 @@ def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
     assert not shard.machine.sessions_to_close(opening=1)
 
 
+@pytest.mark.interpreted
 @given(st.data())
 @settings(max_examples=100, deadline=None)
 def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: st.DataObject) -> None:

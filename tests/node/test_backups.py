@@ -312,6 +312,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("target", BROKEN)
 def test_a_mechanism_that_is_switched_off_is_missed(target: str, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The canaries of the tests above."""

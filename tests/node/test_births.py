@@ -86,6 +86,7 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
     assert crashed > 5, "the birth was interrupted at many steps"
 
 
+@pytest.mark.interpreted
 def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process ended between the first state and its log, and a bit of the state flips: that must not end every process after it."""
     nodes = Nodes(3)

@@ -98,6 +98,7 @@ def test_a_node_rests_twice_as_long_as_its_checkpoint_took(begun: Begun) -> None
     assert 2 == len(begun)
 
 
+@pytest.mark.interpreted
 def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit of the disk stands above the rest."""
     nodes, node = two_due()
@@ -156,6 +157,7 @@ def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
     assert [99] == [write.compact_to for write in commit._side_writes.values()]
 
 
+@pytest.mark.interpreted
 def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its segments go with the next `collect` only; until then the others need not give up what they keep for laggards."""
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10))

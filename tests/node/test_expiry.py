@@ -303,6 +303,7 @@ def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes)
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("set_ms", [0, DAY_MS])
 def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, set_ms: int

@@ -61,6 +61,7 @@ def checkpoint(nodes: Nodes, node: Node, shard: ShardId = SHARD) -> Index:
 # --- Bugs and poison ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("error", [AssertionError("a bug"), KeyError("a bug"), UnsupportedVersion("a newer entry")])
 @pytest.mark.parametrize("where", ["apply", "step", "tick", "persisted", "propose"])
 def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
@@ -307,6 +308,7 @@ def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints(
     assert checkpoint(nodes, node) == node.replica().raft.applied
 
 
+@pytest.mark.interpreted
 def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> None:
     """A transfer outlives its replica object; the rebuilt one may wait for it, and must not for ever."""
     nodes = Nodes(3)

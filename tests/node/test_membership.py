@@ -410,6 +410,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     assert [] == administer(nodes, leader.administration.cluster()).problems
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("knows_learner", [False, True])
 def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_learner: bool) -> None:
     """It was paused while a replica moved, and reaches the catalog before it hears of its successor."""

@@ -82,6 +82,7 @@ def replica(number: int, commit: int = 0) -> Replica:
     )
 
 
+@pytest.mark.interpreted
 def test_turn_is_asked_for_once_until_it_runs() -> None:
     """However many replicas are touched: the event loop is not flooded."""
     scheduler, turns = Scheduler(), []

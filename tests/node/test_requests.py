@@ -393,6 +393,7 @@ def test_leader_that_has_not_committed_in_its_term_makes_nobody_level() -> None:
     assert asked.reply.age_ms >= 4_000, asked.reply
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("leads", [True, False])
 def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
     """A process that stood still for seconds believes neither itself nor messages that waited as long, until a leader answers."""
@@ -627,6 +628,7 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
 # --- Forwarding ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.interpreted
 def test_forwarded_request_is_never_forwarded_again() -> None:
     """A node that is taken for the leader and is not answers with what it knows, and sends nothing on."""
     nodes = Nodes(3)
@@ -660,6 +662,7 @@ def test_refusal_with_a_hint_is_followed_at_once() -> None:
         assert isinstance(asked.result, WriteResult)
 
 
+@pytest.mark.interpreted
 def test_two_nodes_that_name_each_other_do_not_play_ball() -> None:
     """Hints that lead in a circle are followed a bounded number of times a tick."""
     nodes = Nodes(4)

@@ -35,6 +35,7 @@ def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.Monke
     assert ("", [b"quiet"]) == (stream.last.error.reason, stream.keys())
 
 
+@pytest.mark.interpreted
 def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the watchers there fall behind a writer that sends one batch per round trip."""
     nodes = cluster()
