@@ -17,12 +17,12 @@ SEED = 20_261_123
     ("workload", "nemesis", "front"),
     [
         ("register", "kill-leader", "http2"),
-        ("append", "kill-all", "grpcio"),
-        ("counter", "lost-replies", "http2"),
-        ("sessions", "partition-leader", "grpcio"),
+        pytest.param("append", "kill-all", "grpcio", marks=pytest.mark.slow),
+        pytest.param("counter", "lost-replies", "http2", marks=pytest.mark.slow),
+        pytest.param("sessions", "partition-leader", "grpcio", marks=pytest.mark.slow),
         pytest.param("set", "partition-in", "http2", marks=pytest.mark.long),
         pytest.param("stale", "pause-leader", "grpcio", marks=pytest.mark.long),
-        ("bank", "failpoint", "http2"),
+        pytest.param("bank", "failpoint", "http2", marks=pytest.mark.slow),
     ],
 )
 def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nemesis: str, front: str) -> None:
@@ -37,6 +37,7 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
     assert all(expectation(op) for op in facts.history if op.op == "txn"), "or unknown transfers fit anywhere"
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
     """The suite is no suite if it passes nodes with a bug."""

@@ -200,6 +200,7 @@ def test_a_node_is_killed_and_comes_back(cluster: Shell, here: Run) -> None:
     assert "written" == here("get", "meanwhile", "--endpoint", before["client"]).stdout
 
 
+@pytest.mark.slow
 def test_a_node_is_paused_resumed_and_restarted(cluster: Shell, here: Run) -> None:
     """Paused, it is there and does not answer; restarted, it is another process on the same data."""
     before = cluster.nodes("default")["n3"]
@@ -245,6 +246,7 @@ def test_a_port_in_use_is_named_before_anything_is_started(run: Run) -> None:
 # --- Clusters of their own ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_kept_data_is_started_from_again(shell: Shell, tmp_path: Path) -> None:
     """Stopped cleanly, started as it was made; another shape is refused."""
     kept, ready_file = ("--data-dir", str(tmp_path / "data")), tmp_path / "ready.json"
@@ -285,6 +287,7 @@ def ended(process: subprocess.Popen[bytes]) -> tuple[int, str]:
     return process.returncode, errors.decode()
 
 
+@pytest.mark.slow
 def test_a_cluster_in_the_foreground_ends_with_ctrl_c_and_leaves_no_trace(shell: Shell) -> None:
     """One line of JSON when it is ready, a word when a node dies; then no process and no data is left.
 
@@ -375,6 +378,7 @@ def _readable(path: Path) -> bool:
 # --- Nodes one by one, with certificates --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Run, tmp_path: Path) -> None:
     """By hand, as in production: certificates, serve, init, and clients that must show who they are."""
     certs = tmp_path / "certs"
@@ -425,6 +429,7 @@ def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> 
     assert "raftcache: " in done.stderr
 
 
+@pytest.mark.slow
 def test_nodes_ignore_a_package_in_the_working_directory(shell: Shell, tmp_path: Path) -> None:
     """In a clone, the compiled command must not start nodes from the clone's interpreted sources."""
     (tmp_path / "raftcache").mkdir()

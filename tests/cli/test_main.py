@@ -144,6 +144,7 @@ def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPa
     assert Exit.INTERRUPTED == run("status", "--endpoint", "127.0.0.1:9").exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--version"], ["config", "sample"], ["config", "show", "-o", "json"]])
 def test_an_answer_that_cannot_be_written_is_a_failure_in_one_line(arguments: list[str]) -> None:
     """A full disk behind `>`: exit code 1 and the reason, no traceback."""

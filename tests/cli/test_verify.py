@@ -126,6 +126,7 @@ def test_state_that_kills_its_reader_is_a_finding(run: Run, data: Path) -> None:
     assert "died of SIG" in found["reason"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("digests_only")
 @pytest.mark.parametrize(
     "seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)], ids=["few", "many"]

@@ -111,6 +111,7 @@ def same_commands(key: str, seconds: int) -> list[tuple[str, Operation[Any]]]:
     ]
 
 
+@pytest.mark.slow
 def test_redis_answers_the_same(cluster: Cluster, redis_cli: list[str]) -> None:
     """300 random commands on one key, and its TTL after each."""
     dice, key = random.Random(15), str(uuid.uuid4())

@@ -213,6 +213,7 @@ def name() -> str:
     return uuid.uuid4().hex[:12]
 
 
+@pytest.mark.slow
 def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -> None:
     """With a client of its own in use before, and in children and grandchildren; both clients."""
     program = [sys.executable, "-m", "tests.client.fork_main", cluster.endpoints, name, transport]
@@ -222,6 +223,7 @@ def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -
     assert (counted if transport == "grpcio" else [*counted, "30", "31"]) == run.stdout.split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["counter.py", "pipeline_async.py"])
 def test_the_examples_run(cluster: Cluster, program: str) -> None:
     """What people copy works."""

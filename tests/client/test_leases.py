@@ -191,6 +191,7 @@ def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) 
     assert Exit.UNKNOWN == typed(cluster, "lock", name, "--ttl", "2s", "--", sys.executable, "-c", program).exit_code
 
 
+@pytest.mark.slow
 def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: Client, name: str) -> None:
     """A waiter ends in good order, and a holder passes the signal on (Consul #1210)."""
     # Children inherit what is ignored, and tests that run `serve` in this process leave SIGUSR1 so.

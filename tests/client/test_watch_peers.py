@@ -53,6 +53,7 @@ def ours(cluster: Cluster) -> Told:
     return told_by(cluster)
 
 
+@pytest.mark.slow
 def test_the_grpcio_front_tells_the_same(ours: Told, tmp_path: Path) -> None:
     """Handlers know neither front."""
     with running(tmp_path, nodes=1, shards=1, settings={"front.kind": "grpcio"}) as cluster:

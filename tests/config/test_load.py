@@ -156,6 +156,7 @@ def test_an_assignment_without_a_section_is_told_the_section() -> None:
         parse_assignment("memtable_bytes=1MiB")
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.text(max_size=60))
 def test_no_text_in_a_file_does_anything_but_load_or_be_refused(

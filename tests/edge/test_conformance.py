@@ -204,6 +204,7 @@ async def test_the_blocking_client_of_grpcio(bench: Bench) -> None:
     assert (b"v", list(range(20))) == await asyncio.to_thread(blocking)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(H2LOAD is None, reason="no h2load here")
 async def test_h2load_finds_no_error(bench: Bench, tmp_path: Path) -> None:
     """2,000 requests on 8 connections: all succeed, and each reached the node once."""
@@ -267,6 +268,7 @@ async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_rea
     await client.close()
 
 
+@pytest.mark.slow
 async def test_a_farewell_is_said_twice() -> None:
     """RFC 9113 §6.8: first with the highest id, so that calls under way are served, then with the last that was."""
     bench = await serving()
@@ -292,6 +294,7 @@ async def test_a_farewell_is_said_twice() -> None:
     await client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 2.5])
 async def test_last_answers_reach_a_client_that_reads_slowly(pause: float) -> None:
     """A client goes on talking while it reads (windows, pings), or after a pause. Were our socket closed by then, TCP would drop what

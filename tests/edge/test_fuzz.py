@@ -171,6 +171,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
 """What is broken, which target must notice, and how it is done."""
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("what", CANARIES)
 def test_a_target_notices(what: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,7 @@ def test_huffman_accepts_what_the_oracle_accepts(data: bytes) -> None:
     assert expected == found
 
 
+@pytest.mark.slow
 @given(st.lists(header_lists, max_size=8), st.lists(st.integers(0, 8192), max_size=8))
 def test_the_oracle_decodes_what_we_encode(lists: list[Fields], sizes: list[int]) -> None:
     """Any sequence of header lists, with table sizes that change between them."""

@@ -144,6 +144,7 @@ kinds = st.integers(0, 12)
 any_frame = st.builds(frames.frame, kinds, st.integers(0, 255), st.integers(0, 7), st.binary(max_size=40))
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(st.one_of(any_frame, st.binary(max_size=30), st.just(requests()[24:])), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_preface: bool) -> None:

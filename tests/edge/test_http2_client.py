@@ -398,6 +398,7 @@ answers = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(st.one_of(any_frame, answers, st.binary(max_size=30)), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_settled: bool) -> None:

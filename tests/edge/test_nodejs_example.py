@@ -52,6 +52,7 @@ def lines_of(data: bytes) -> list[Any]:
     return [json.loads(line) for line in data.splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("argument", "code"), [("--help", 0), ("--nonsense", 2), ("nonsense", 2)])
 def test_usage_is_told_in_a_line(example: Path, argument: str, code: int) -> None:
     """And not in a stack trace."""
@@ -71,6 +72,7 @@ async def test_a_value_is_written_and_read(example: Path, bench: Bench) -> None:
     assert absent["value"] is None
 
 
+@pytest.mark.slow
 async def test_error_details_are_decoded(example: Path, bench: Bench) -> None:
     """A refused call ends with exit code 1 and the facts of google.rpc.Status."""
     bench.node.fail = lambda _: Overloaded("too much", metadata={"setting": "limits.x"})
@@ -87,6 +89,7 @@ async def test_error_details_are_decoded(example: Path, bench: Bench) -> None:
     } == facts
 
 
+@pytest.mark.slow
 async def test_a_pipeline_keeps_its_order(example: Path, bench: Bench) -> None:
     """Each get on the stream sees the put that was sent before it."""
     code, answers, _ = await run(example, bench, "pipeline", "100")
@@ -94,6 +97,7 @@ async def test_a_pipeline_keeps_its_order(example: Path, bench: Bench) -> None:
     assert [(str(number), str(number)) for number in range(1, 101)] == [(a["request_id"], a["got"]) for a in answers]
 
 
+@pytest.mark.slow
 async def test_load_prints_what_was_acknowledged(example: Path, bench: Bench) -> None:
     """Every key is printed once, when its write is acknowledged, however often it had to be sent."""
     failed: set[bytes] = set()

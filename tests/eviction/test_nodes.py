@@ -279,6 +279,7 @@ def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
     assert 2 * MESSAGES_IN_FLIGHT_MAX == len(cache.nodes.held)
 
 
+@pytest.mark.slow
 @by_use
 def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> None:
     """A small cell of the table that `benchmarks.hit_ratios` prints."""

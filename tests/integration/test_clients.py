@@ -30,6 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_clean_stop_of_each_node_in_turn_fails_no_request(cluster: Cluster) -> None:
     """SIGTERM under load: the shards it leads have another leader before it ends, with status 0, and nobody notices."""
     led = []
@@ -117,6 +118,7 @@ def go_on(writers: Writers, counting: Counting, nodejs: NodejsLoad | None) -> No
         nodejs.progress(20)
 
 
+@pytest.mark.slow
 def test_killed_leaders_and_killed_cluster_lose_nothing(cluster: Cluster, storm: Storm) -> None:
     """kill -9 of whoever leads, then of all three at once, under load: every acknowledged write is there afterwards."""
     assert len(storm.writers.acknowledged) > 200

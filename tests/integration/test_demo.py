@@ -81,6 +81,7 @@ def test_demo_kills_nodes_and_loses_nothing(tmp_path: Path) -> None:
     assert [] == list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_demo_notices_one_key_removed_behind_its_back(tmp_path: Path) -> None:
     """The canary: exactly that key is reported as lost, the exit status says so, and the nodes' data is kept to look at."""
     done = run_demo(tmp_path, "--sabotage")

@@ -33,6 +33,7 @@ def healthy(cluster: Cluster) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_nodes_that_all_moved_at_once_are_told_their_new_addresses(cluster: Cluster) -> None:
     """No majority can say where anybody is: `node join` on any of them, for each of the others, is enough."""
     first, *others = cluster.nodes
@@ -69,6 +70,7 @@ def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
     wait_until(lambda: not list(node.data.glob("set-aside/*")), "the old data to be deleted")
 
 
+@pytest.mark.slow
 def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     """It ends, and `status` says why; started again, as a supervisor does, it is a new node that the others fill."""
     node = cluster.nodes[1]
@@ -116,6 +118,7 @@ def test_young_copy_is_refused_by_peers_that_were_killed_too(cluster: Cluster, t
     until_replaced(cluster, node, old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lost", ["log/hard_state.*", pytest.param("log", marks=pytest.mark.long), pytest.param("*", marks=pytest.mark.long)]
 )
@@ -149,6 +152,7 @@ def test_clone_does_no_harm_to_its_original(cluster: Cluster) -> None:
     assert (clone.data / "set-aside/1/log").exists()
 
 
+@pytest.mark.slow
 def test_single_node_waits_for_its_log(tmp_path: Path) -> None:
     """Nobody could fill it again, and the log's volume may only be unmounted."""
     with running(tmp_path, nodes=1, shards=1) as single:

@@ -46,6 +46,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_paused_minority_stops_nobody_and_comes_back_level(cluster: Cluster) -> None:
     """A node that is stopped (SIGSTOP) for longer than an election costs its shards a new leader, and nothing else."""
     with Writers(cluster) as writers:
@@ -72,6 +73,7 @@ def _leads_elsewhere(cluster: Cluster, asked: Node, paused: Node, *, shard: int)
     )
 
 
+@pytest.mark.slow
 def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster) -> None:
     """The log it needs is compacted meanwhile: it gets a snapshot, is level again, and restarts from it by itself."""
     leader = cluster.leader_of(1)
@@ -110,6 +112,7 @@ def fill(cluster: Cluster, node: Node, *, count: int, value_bytes: int) -> dict[
     return written
 
 
+@pytest.mark.slow
 def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
     """Any node with a replica answers a stale read from what it has, with its applied index and its age."""
     leader = cluster.leader_of(1)
@@ -163,6 +166,7 @@ def test_wiped_node_does_not_come_back_under_its_old_name(three: Cluster) -> Non
     assert "does not belong to a cluster" in (refused.value.details() or "")
 
 
+@pytest.mark.slow
 def test_restart_from_checkpoint_needs_only_the_log_after_it(alone: Cluster) -> None:
     """After checkpoints the log is compacted, and a killed node opens at the checkpoint and replays the rest."""
     [node] = alone.nodes
@@ -178,6 +182,7 @@ def test_restart_from_checkpoint_needs_only_the_log_after_it(alone: Cluster) -> 
     assert [] == lost(alone, acknowledged)
 
 
+@pytest.mark.slow
 def test_clean_shutdown_resumes_the_live_state(alone: Cluster) -> None:
     """After SIGTERM the marker vouches for the live state: the node opens at its last applied index."""
     [node] = alone.nodes

@@ -61,6 +61,7 @@ def lost_leaders(before: dict[int, Lead], after: dict[int, Lead]) -> dict[int, t
     }
 
 
+@pytest.mark.slow
 def test_idle_shards_keep_their_leaders(cluster: Cluster) -> None:
     """Over twenty heartbeats of nothing else, no shard has an election."""
     before = leads(cluster)
@@ -69,6 +70,7 @@ def test_idle_shards_keep_their_leaders(cluster: Cluster) -> None:
     assert {} == lost_leaders(before, leads(cluster))
 
 
+@pytest.mark.slow
 def test_largest_values_into_all_shards_start_no_election(cluster: Cluster) -> None:
     """Concurrent puts of 1 MiB pass through the same connections as the heartbeats of 64 shards; none is missed."""
     before = leads(cluster)

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 import grpc
+import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from tests.support.cluster import Cluster, Node, running, wait_until
@@ -102,6 +103,7 @@ def test_grow_heal_and_shrink_under_load_loses_nothing(tmp_path: Path) -> None:
         assert final == {info.node for info in cluster.info().nodes}
 
 
+@pytest.mark.slow
 def test_a_change_that_would_cost_the_quorum_is_refused_with_the_numbers(tmp_path: Path) -> None:
     """With one of three voters down, removing another is refused; the message has the tolerance before and after."""
     with running(tmp_path, nodes=3, shards=1) as cluster:

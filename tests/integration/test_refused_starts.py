@@ -158,6 +158,7 @@ def outcome(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outcome]:
                 node.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_node_that_cannot_start_says_why_and_what_to_do(outcome: Outcome, name: str) -> None:
     """A status that a supervisor understands, one sentence for a person, and nothing that looks like a crash."""
@@ -184,6 +185,7 @@ def test_neighbour_is_none_the_worse(outcome: Outcome) -> None:
     assert 200 == status
 
 
+@pytest.mark.slow
 def test_node_of_another_cluster_is_not_taken_in(outcome: Outcome, tmp_path: Path) -> None:
     """`init` and `join` refuse a member of another cluster, name both clusters, and say what to do."""
     with running(tmp_path, nodes=1, shards=1) as other:

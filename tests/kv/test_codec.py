@@ -143,6 +143,7 @@ def damaged(data: bytes, draw: st.DataObject) -> bytes:
     return bytes(changed)
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=3), st.data())
 def test_damaged_batches_are_refused_or_are_other_batches(commands: list[Command], draw: st.DataObject) -> None:
     """Damage raises one of two errors, or gives commands that encode to exactly these bytes: decoding is canonical."""

@@ -55,6 +55,7 @@ def test_interpreters_with_other_hash_seeds_agree() -> None:
         assert expected == done.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_flushes_and_restarts_leave_no_trace(seed: int) -> None:
     """When a replica flushed or reloaded shows neither in its records nor in its answers."""

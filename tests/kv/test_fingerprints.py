@@ -110,6 +110,7 @@ def test_scans_elsewhere_and_other_misses_go_on() -> None:
     assert shard.get(b"never written") is None
 
 
+@pytest.mark.slow
 def test_any_history_is_taken_for_sound() -> None:
     """No false alarm, whatever came and went: misses, scans and totals of 20,000 writes agree with a dict."""
     chance = random.Random(4)

@@ -21,7 +21,11 @@ from raftcache.kv.operations import (
     WriteResult,
 )
 from raftcache.kv.operations.operation import KINDS, TAGS
+from raftcache.version import BUILD
 from tests.kv.shard import Shard
+
+if BUILD == "compiled":
+    pytest.skip("an interpreted operation cannot subclass a compiled one", allow_module_level=True)
 
 
 @dataclass(slots=True)

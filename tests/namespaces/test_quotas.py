@@ -205,6 +205,7 @@ def test_a_shorter_value_never_counts_for_more(key_bytes: int) -> None:
     assert sorted(sizes) == sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [30, 100, 300, 700, 1000, 1400, 2100, 5000])
 def test_bytes_counted_are_within_a_tenth_of_the_pages_used(value_bytes: int, tmp_path: Path) -> None:
     """For keys that arrive in random order, half of them with a TTL."""

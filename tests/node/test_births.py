@@ -63,6 +63,7 @@ def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
     assert {((0, 100),)} == {nodes[number].replica(NEW).machine.ranges for number in (2, 3, 4)}  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
     """Its disk stops at the n-th operation, for every n: the shard exists once, and is complete in the end."""
     crashed = 0

@@ -115,6 +115,7 @@ def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pyt
     assert 2 == len(begun)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True])
 def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """They hold its oldest segment: by what is kept for laggards, or by the empty entry of an election. Neither grows, so nothing

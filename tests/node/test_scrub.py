@@ -119,6 +119,7 @@ def test_broken_scrubs_are_caught() -> None:
         test_write_that_only_the_page_cache_has_is_found()
 
 
+@pytest.mark.slow
 def test_files_that_go_while_they_are_read_are_no_damage() -> None:
     """A slow pass is overtaken by checkpoints and compactions, and keeps to its rate."""
     nodes, node = scrubbing(rate := 100_000)

@@ -487,6 +487,7 @@ def run_against(guard: Guard, text: str, monkeypatch: pytest.MonkeyPatch) -> Non
     resolve(guard.noticed_by)(**guard.arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: guard.rule.replace(" ", "-"))
 def test_taking_the_guard_out_is_noticed(guard: Guard, monkeypatch: pytest.MonkeyPatch) -> None:

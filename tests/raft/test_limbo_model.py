@@ -29,6 +29,7 @@ def test_damage_at_different_places_ends_in_an_election(entries_by_term: tuple[i
     assert elected > stopped > 0
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),
@@ -47,6 +48,7 @@ def test_each_part_of_the_rule_is_needed(bug: str, invariant: str) -> None:
         explore(replicas=3, entries_by_term=(1, 1, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_limbo_alone_deadlocks() -> None:
     """Every entry is sound somewhere, and nobody is elected."""

@@ -130,6 +130,7 @@ async def test_viewers_share_one_document() -> None:
         assert made == make.await_count
 
 
+@pytest.mark.interpreted
 def test_few_samples_find_the_hot_keys_among_many() -> None:
     """Also inside batches, and in a strictly periodic load."""
     sampler = KeySampler(Mock(), Random(1))

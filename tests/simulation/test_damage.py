@@ -39,6 +39,7 @@ def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: ra
     assert {"limbo_left", "log_repaired"} <= passed(budget, seeds)
 
 
+@pytest.mark.slow
 def test_damage_beyond_the_budget_stops_shards_and_no_answer_is_wrong() -> None:
     """Clients go on asking."""
     assert "worlds with a stopped shard" in passed("beyond", range(90, 92))
@@ -57,6 +58,7 @@ def test_damage_without_a_witness_is_not_survived() -> None:
     assert violates("forgotten", "unwitnessed", 29)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant", "first_seed"),
@@ -102,6 +104,7 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
     assert "limbo_left" in verdict.tally
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_limbo_without_need_is_caught() -> None:
     """It loses nothing and heals, so no invariant of the simulator objects."""

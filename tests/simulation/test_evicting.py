@@ -14,6 +14,7 @@ def test_replicas_evict_alike_and_only_what_they_must() -> None:
     assert 20 < sum(verdict.tally.get("evictions applied", 0) for verdict in verdicts)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),

@@ -14,6 +14,7 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
     assert 20 < sum(verdict.tally.get("expired keys missed", 0) for verdict in verdicts)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from raftcache.ids import Index, NodeId
 from raftcache.node.settings import MS, EngineSettings
 from tests.simulation.clients import Client
@@ -75,6 +77,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     assert not world.ghost._survives(raft.id, Index(raft.last_index + 1), raft.term)
 
 
+@pytest.mark.slow
 def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
     """Its node answers heartbeats all the while, and led some shard."""
     plan = calm_plan(EngineSettings(sync_inline_below_ns=-1))
@@ -82,6 +85,7 @@ def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
     assert [] == verdict.problems
 
 
+@pytest.mark.slow
 def test_a_shard_that_answers_slowly_is_alive() -> None:
     """One small entry at a time, on slow disks: every write waits for longer than the probe's first timeout."""
     plan = draw_plan(1798237781).only([18, 19, 20])

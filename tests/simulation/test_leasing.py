@@ -16,6 +16,7 @@ def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
         assert any(event in verdict.tally for verdict in verdicts), event
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "feature", "invariant"),

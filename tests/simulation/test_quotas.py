@@ -14,6 +14,7 @@ def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
     assert {"puts beyond a quota", "puts to dropped namespaces"} <= {name for each in verdicts for name in each.tally}
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_room_that_is_lent_twice_is_caught() -> None:
     """Within a few seeds."""

@@ -17,7 +17,14 @@ SEEDS = range(1000, 1060)
 """The gate: about a minute of CPU time."""
 
 
-@pytest.mark.parametrize("seed", [*SEEDS[:20], *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[20:])])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *SEEDS[:4],
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[4:20]),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[20:]),
+    ],
+)
 def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:
     """Crashes, failing disks, cuts, loss, pauses, jumping clocks, replicas and leaders moved about: no invariant is ever
     violated, a healed majority commits within its bound, and all converge."""
@@ -37,12 +44,14 @@ def test_these_seeds_are_worth_running() -> None:
     assert {"down", "cut", "none"} == {plan.left_out for plan in plans}
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_history() -> None:
     """The same seed gives the same trace hash twice in one process, and another seed another one."""
     assert run(3).trace_hash == run(3).trace_hash
     assert run(3).trace_hash != run(4).trace_hash
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_history_whatever_the_hash_seed() -> None:
     """The same seed gives the same trace hash in interpreters with different hash seeds."""
     printed = set()
@@ -62,6 +71,7 @@ def test_one_seed_is_one_history_whatever_the_hash_seed() -> None:
 # --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: docs/proof/simulator.md ---------
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     "name",
@@ -89,6 +99,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
     pytest.fail(f"{name} survived")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
@@ -100,6 +111,7 @@ def test_a_broken_read_lease_is_caught(name: str) -> None:
     assert [] == run(seed, leased(seed)).problems
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_copy_that_is_taken_for_the_node_is_caught() -> None:
     """Only some worlds have copies of directories; those tell."""
@@ -130,6 +142,7 @@ def test_a_bug_ends_with_its_block() -> None:
 # --- What a failure prints -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.long
 def test_a_failing_script_is_shrunk_to_what_matters() -> None:

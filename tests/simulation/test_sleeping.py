@@ -16,6 +16,7 @@ def test_sleep_breaks_no_promise() -> None:
         assert 50 < sum(verdict.tally.get(f"ticks slept by {role}", 0) for verdict in verdicts)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.long
 def test_sleeping_through_a_partition_is_caught() -> None:

@@ -22,6 +22,7 @@ def test_a_cluster_heals_and_balances_under_faults() -> None:
     pytest.fail(f"no seed had {missing}")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.long
 @pytest.mark.parametrize(

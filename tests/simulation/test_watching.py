@@ -14,6 +14,7 @@ def test_a_watcher_misses_nothing() -> None:
     assert 100 < sum(verdict.tally.get("watch responses", 0) for verdict in verdicts)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),

@@ -10,7 +10,10 @@ import pytest
 FLIPS = 80
 
 
-@pytest.mark.parametrize("believed", [False, True], ids=["checked", "canary"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "believed", [False, pytest.param(True, marks=pytest.mark.interpreted)], ids=["checked", "canary"]
+)
 def test_flipped_bit_in_a_page_hides_no_key(believed: bool) -> None:
     """Every answer is right or refused, or the process ends. Were misses believed, some flips would hide keys."""
     outcomes: Counter[str] = Counter()

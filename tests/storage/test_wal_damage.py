@@ -354,6 +354,7 @@ def test_what_recovery_found_is_durable_before_it_is_relied_on() -> None:
         assert last == 8 if finished else last in (0, 8)
 
 
+@pytest.mark.interpreted
 def test_a_batch_of_another_history_does_not_fit_into_the_chain() -> None:
     """Two copies of a node go on differently; a page of one in the other's file has the right checksum, and is refused."""
     machine = simulated_machine()

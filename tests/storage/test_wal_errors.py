@@ -300,6 +300,7 @@ def test_the_production_handler_exits_with_70(
     assert capfd.readouterr().err == "raftcache: fatal error, exiting: log: EIO\n"
 
 
+@pytest.mark.interpreted
 def test_the_default_handler_is_the_production_one(tmp_path: Path) -> None:
     """Whoever forgets to pass a handler gets the safe one."""
     wal = Wal.open(OsDisk(), f"{tmp_path}/log", SMALL, (CLUSTER, NODE))

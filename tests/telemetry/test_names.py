@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 from raftcache.telemetry import names
 from raftcache.telemetry.metrics import Metrics
 
@@ -54,6 +56,7 @@ UNFED: dict[str, str] = {}
 """What `Metrics` offers and nobody uses. May only shrink."""
 
 
+@pytest.mark.interpreted
 def test_every_metric_that_is_pushed_is_fed_by_somebody() -> None:
     """A series that is always zero says that all is well."""
     offered = {name for name in (*Metrics.__slots__, *vars(Metrics)) if not name.startswith("_")}

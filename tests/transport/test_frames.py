@@ -115,6 +115,7 @@ def test_newer_frame_is_refused_with_both_versions() -> None:
         parser.next_frame()
 
 
+@pytest.mark.interpreted
 def test_large_frame_in_small_chunks_is_joined_once() -> None:
     """A frame of 4 MiB in chunks of 1 KiB is copied a bounded number of times, not once per chunk."""
     joins = 0

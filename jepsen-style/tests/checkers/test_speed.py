@@ -24,6 +24,7 @@ RIGHT: dict[str, tuple[Callable[[random.Random, Shape], list[Op]], Shape, Sequen
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RIGHT)
 def test_large_histories_are_decided(name: str) -> None:
     """None of them exceeds the budget of a search."""
