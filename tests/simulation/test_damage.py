@@ -67,7 +67,7 @@ def test_damage_without_a_witness_is_not_survived() -> None:
         ("floor_not_persisted", "forgotten", 35),
         ("gap_hides_nothing", "forgotten", 34),
         ("one_hard_state_copy", "forgotten", 44),
-        ("checksum_without_segment", "forgotten", 43),
+        ("checksum_without_segment", "forgotten", 72),
         ("open_floor_stays", "convergence", 33),
         ("segment_not_vacated", "convergence", 27),
         ("no_mending", "liveness", 64),

@@ -201,3 +201,11 @@ def test_a_history_in_order_passes() -> None:
 def test_a_broken_history_is_named(events: list[Event], word: str) -> None:
     """Stale reads, lost writes, two writes at one revision, values from nowhere: each is found and named."""
     assert any(word in violation for violation in violations(History(events)))
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("name", BUGS)
+def test_every_deliberate_bug_still_fits_the_code(name: str) -> None:
+    """A bug whose method was renamed, or takes other parameters by now, could not be planted when `make zoo` needs it."""
+    with broken(name):
+        pass

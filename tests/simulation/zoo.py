@@ -262,7 +262,15 @@ def floor_not_persisted(patch: Patches) -> None:
 
 @_bug("a gap is taken to hide nothing that no later record names", "a floor that is too low", "minority")
 def gap_hides_nothing(patch: Patches) -> None:
-    patch.set(wal_salvage._Salvage, "_on_gap", lambda self: None)
+    class NeverCleared(set[ReplicaId]):
+        def clear(self) -> None:
+            pass
+
+    def read_ends(self: wal_salvage._Salvage, ends: dict[ReplicaId, tuple[Term, Index]]) -> None:
+        original(self, ends)
+        self._certain = NeverCleared(self._certain)
+
+    original = patch.set(wal_salvage._Salvage, "_read_ends", read_ends)
 
 
 @_bug("sound entries behind a gap are thrown away", "truncation at the first bad record", "scattered")
@@ -380,8 +388,8 @@ def vote_saved_late(patch: Patches) -> None:
 def promise_before_fsync(patch: Patches) -> None:
     original = Raft.ready
 
-    def ready(self: Raft) -> Ready:
-        made = original(self)
+    def ready(self: Raft, apply: bool = True) -> Ready:
+        made = original(self, apply=apply)
         made.messages += made.messages_after_persist
         made.messages_after_persist = []
         return made
