@@ -48,7 +48,7 @@ class LoadReport:
     free_bytes: int = 0
     """The bytes that the node can store before it refuses writes, or 0 if it refuses them now."""
     unreachable: list[NodeId] = field(default_factory=list)
-    """The members of the cluster to which the node has no connection."""
+    """The members of the cluster to which the node has no connection, or can open no further one."""
     stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
     """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
 
@@ -116,7 +116,7 @@ class LoadReporter:
     def report(self, payload: bytes = b"") -> dict[str, Any]:
         """The answer to `KIND_LOAD`."""
         del payload
-        surroundings, places = self._surroundings, self._places
+        surroundings, places, network = self._surroundings, self._places, self._surroundings.network
         others = [node for node in places.directory.nodes if node != places.node]
         return {
             "at_ms": surroundings.clock.monotonic_ns() // MS,
@@ -126,7 +126,7 @@ class LoadReporter:
             "welcome": self._leaderships.welcome and self._delay.now_ns() < STUCK_NS,
             "slow_disk": self._delay.slow(),
             "led": [self._led(replica) for replica in places.replicas.values() if replica.leads],
-            "unreachable": [node for node in others if not surroundings.network.connected(node)],
+            "unreachable": [node for node in others if not network.connected(node) or network.drops_connections(node)],
             "stopped_ms": list(self._stopped_ms.items()),
         }
 

@@ -153,6 +153,10 @@ class PeerNetwork:
         link = self._links.get(node)
         return link is not None and link.state is LinkState.UP and not link.bootstrap_only
 
+    def drops_connections(self, node: NodeId) -> bool:
+        """Whether new connections to `node` fail, as a recent snapshot's did. A firewall may still let an older link pass."""
+        return self._outgoing.unanswered(node)
+
     def resting(self, node: NodeId) -> bool:
         """Whether a dial failed a moment ago, so that requests are refused at once."""
         link = self._links.get(node)

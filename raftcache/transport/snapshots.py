@@ -259,6 +259,10 @@ class SnapshotStream:
 # --- Sending ------------------------------------------------------------------------------------------------------
 
 
+UNANSWERED_NS = 15_000_000_000
+"""For how long a connection that got no answer counts against its node. While a follower needs a snapshot, Raft tries far more often."""
+
+
 class OutgoingSnapshots:
     """The snapshots that this node sends now."""
 
@@ -266,6 +270,13 @@ class OutgoingSnapshots:
         self._local = local
         self._address_of = address_of
         self._tasks: dict[tuple[ShardId, ReplicaId], asyncio.Task[None]] = {}
+        self._unanswered_ns: dict[NodeId, int] = {}
+        """When the newest connection to each node failed, if the node never answered on it."""
+
+    def unanswered(self, node: NodeId) -> bool:
+        """Returns whether the newest connection for a snapshot to `node` has recently failed without any answer."""
+        failed_ns = self._unanswered_ns.get(node)
+        return failed_ns is not None and self._local.clock.monotonic_ns() - failed_ns < UNANSWERED_NS
 
     def send(
         self,
@@ -300,12 +311,18 @@ class OutgoingSnapshots:
         on_done: Callable[[bool], None],
         pace: Pace | None,
     ) -> None:
-        good = False
+        good = answered = False
+
+        def on_answer() -> None:
+            nonlocal answered
+            answered = True
+            self._unanswered_ns.pop(node, None)
+
         try:
             address = self._address_of(node)
             if address is None:
                 raise Unavailable(f"no address of node {node} is known")
-            await send_snapshot(self._local, node, address, shard, message, source, pace)
+            await send_snapshot(self._local, node, address, shard, message, source, pace, on_answer)
             good = True
         except TimeoutError:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error="the receiver does not go on")
@@ -315,6 +332,8 @@ class OutgoingSnapshots:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error=reason_of(error))
         finally:
             del self._tasks[shard, message.to]
+            if not answered:
+                self._unanswered_ns[node] = self._local.clock.monotonic_ns()
             on_done(good)
 
 
@@ -326,8 +345,11 @@ async def send_snapshot(
     message: InstallSnapshot,
     source: SnapshotSource,
     pace: Pace | None = None,
+    on_answer: Callable[[], None] = lambda: None,
 ) -> None:
     """Sends one snapshot and waits for the receiver's word. Cancelling it cuts the connection.
+
+    `on_answer` is called when the receiver has answered the introduction, even with a refusal.
 
     Raises: `RaftCacheError` (refused, damaged), `OSError`, `TimeoutError`. The receiver then has nothing; but where the
     last byte was sent, it may have all of it.
@@ -347,7 +369,9 @@ async def send_snapshot(
         answers = _Answers(reader)
         async with asyncio.timeout(patience_s):
             _write(writer, FrameType.HELLO, encode_hello(local.hello(node, Purpose.SNAPSHOT)))
-            frame_bytes_max = _check_greeting(local, node, *await answers.next_frame())
+            greeting = await answers.next_frame()
+            on_answer()
+            frame_bytes_max = _check_greeting(local, node, *greeting)
         _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
         async with asyncio.TaskGroup() as group:
             # The receiver may say no at any time; whichever of the two fails, ends both.

@@ -212,6 +212,7 @@ class Network:
                 or peer.host is None
                 or peer.host.engine is None
                 or self._nodes.is_cut(self._owner.node, node)
+                or self.drops_connections(node)
             ):
                 done(False)
                 return
@@ -238,6 +239,9 @@ class Network:
         port = int(self._owner.engine.directory.nodes[node].peer_address.rpartition(":")[2])
         there = self._nodes.nodes.get(self._nodes.at_port(port))
         return there is not None and there.host is not None and (there.node != node or there.host.cluster is None)
+
+    def drops_connections(self, node: NodeId) -> bool:
+        return (self._owner.node, node) in self._nodes.no_new_connections
 
     def resting(self, node: NodeId) -> bool:
         del node
@@ -431,6 +435,8 @@ class Nodes:
         self.transfers: list[tuple[NodeId, Callable[[bool], None]]] = []
         """Snapshots begun, and whom to tell when the connection breaks."""
         self.paces: list[Callable[[], int]] = []
+        self.no_new_connections: set[tuple[NodeId, NodeId]] = set()
+        """Senders and receivers between which the link works, and the connections of snapshots fail."""
         self.hold_snapshots = False
         self.held_snapshots: list[Callable[[], None]] = []
         for _ in range(count):

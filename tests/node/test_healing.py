@@ -64,6 +64,18 @@ def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
     assert {1, 2, 3} == set(replica_ids(nodes))
 
 
+@pytest.mark.slow
+def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
+    """A firewall that lets established connections pass stops only the snapshot, which needs a connection of its own."""
+    nodes = cluster("balance off", "balance.leaders off", spares=1)
+    nodes.make_leader(nodes[2])
+    change(nodes, nodes[1], "move", nodes[3], nodes[4])
+    nodes.no_new_connections.add((nodes[2].node, nodes[4].node))
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    [op] = nodes[1].engine.directory.ops.values()
+    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
+
+
 def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
     """`status` names the link until a node joins that the leader reaches."""
     nodes = with_broken_link("heal.after 1s", spares=1)

@@ -177,6 +177,10 @@ class SimulatedNetwork:
         del node
         return False
 
+    def drops_connections(self, node: NodeId) -> bool:
+        del node
+        return False
+
     def resting(self, node: NodeId) -> bool:
         del node
         return False

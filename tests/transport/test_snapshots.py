@@ -203,6 +203,16 @@ async def test_unwanted_snapshot_is_refused_with_the_reason() -> None:
         assert one.reported("snapshot_not_sent") == ["the receiver refused the snapshot: there is no replica 21 here"]
 
 
+async def test_node_that_takes_no_connection_is_known_until_it_answers_one() -> None:
+    """A refusal is an answer, so a busy receiver is not taken for an unreachable one."""
+    async with rig() as net:
+        one, two = await one_and_receiver(net, Receiver(refuse=RaftCacheError("not now")))
+        for address, drops in ((("127.0.0.1", 1), True), (two.address, False)):
+            net.book[two.number] = address
+            assert not await transfer(one, Source(b""))
+            assert drops == one.network.drops_connections(two.number)
+
+
 async def test_full_disk_at_the_receiver_ends_the_transfer() -> None:
     """It is aborted at once, not after the rest of it was sent for nothing."""
     receiver = Receiver(full_after=MIB)
