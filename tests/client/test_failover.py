@@ -60,6 +60,7 @@ class Storm:
         self.futures: list[Future[int]] = []
         """Of the pipeline."""
         self.pipeline_is_full: Callable[[], bool] = lambda: False
+        self._looks: list[int] = []
 
     def run(self) -> None:
         """Lets them work, kills the leader, and lets them work on."""
@@ -82,7 +83,7 @@ class Storm:
                 wait_until(lambda: ended() or any(one.done() for one in self.futures), "an answer in the pipeline")
                 # It answers no more, and dies with all that the pipeline has room for.
                 leader.pause()
-                wait_until(lambda: ended() or self.pipeline_is_full(), "the pipeline to be full")
+                wait_until(lambda: ended() or self.pipeline_stays_full(), "the pipeline to be full")
                 leader.kill()
                 self.wait_for_work()
             finally:
@@ -91,6 +92,11 @@ class Storm:
                 one.result(PATIENCE_SECONDS)
             for tally in self.tallies:
                 tally.stored = rc.incr(tally.key, 0)
+
+    def pipeline_stays_full(self) -> bool:
+        """Whether ten looks in a row found it full of the same requests. At first, answers may still be on their way."""
+        self._looks.append(len(self.futures) if self.pipeline_is_full() else 0)
+        return len(self._looks) >= 10 and 0 < min(self._looks[-10:]) == max(self._looks[-10:])
 
     def client(self, endpoints: str, **options: Any) -> Client:
         return Client(endpoints, timeout=PATIENCE_SECONDS, transport=self.transport, **options)

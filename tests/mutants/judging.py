@@ -358,7 +358,7 @@ def by_simulation(mutant: str | None, *, first_seed: int, budget_s: float) -> di
         # Here, and not above: what is judged is imported for the first time.
         from tests.simulation.run import run
 
-        while time.process_time() - started < budget_s:
+        while not seeds or time.process_time() - started < budget_s:
             seeds += 1
             verdict = run(first_seed + seeds)
             if verdict.problems:
