@@ -28,7 +28,7 @@ help:
 	@echo "make test-native  all tests but the long ones, and a short fault run, on the compiled build"
 	@echo "make test-long    the tests that take too long for CI"
 	@echo "make newest       the same with the newest versions allowed; make upgrade moves the lock to them"
-	@echo "make other-python the tests without processes on a second supported Python"
+	@echo "make other-python a part of make test on a second supported Python"
 	@echo "make native       compile the data path (a wheel in dist/); make wheels does it for every supported Python"
 	@echo "make conformance  the tests of the fronts by clients of several makes, a part of make test"
 	@echo "make redis-suites the tests that Redis' clients ship, against three nodes (KILL=1: while leaders are killed)"
@@ -198,7 +198,7 @@ newest:
 	@rm -f .venv-newest/.installed
 	@$(MAKE) --no-print-directory VENV=.venv-newest NEWEST=1 test
 
-# On another supported Python than `make test`, if this machine has one: most tests that start no processes, and the demo.
+# On another supported Python than `make test`, if this machine has one: the layers that lean most on the standard library, and a real cluster.
 other-python: setup
 	@mine=$$($(BIN)/python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \
 	for python in $(PYTHONS); do \
@@ -208,8 +208,8 @@ other-python: setup
 		fi; \
 	done; \
 	echo "NOT TESTED on a second Python: this machine has none of 3.11 to 3.14 but $$mine"
-OTHER_PYTHON_TESTS := tests/raft tests/kv tests/storage tests/transport tests/node tests/gateway tests/edge \
-	tests/simulation/test_simulation.py tests/telemetry tests/config tests/integration/test_demo.py
+OTHER_PYTHON_TESTS := tests/kv tests/transport tests/gateway tests/edge tests/telemetry tests/config \
+	tests/simulation/test_simulation.py tests/client/test_cached_keys.py tests/cli/test_dev.py
 
 conformance: setup $(EXAMPLES_NODE)
 	$(BIN)/python -m pytest -q tests/edge/test_conformance.py tests/edge/test_fronts.py tests/edge/test_rfc9113.py \

@@ -13,16 +13,17 @@ SECONDS = 10.0
 SEED = 20_261_123
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "nemesis", "front"),
     [
         ("register", "kill-leader", "http2"),
-        pytest.param("append", "kill-all", "grpcio", marks=pytest.mark.slow),
-        pytest.param("counter", "lost-replies", "http2", marks=pytest.mark.slow),
-        pytest.param("sessions", "partition-leader", "grpcio", marks=pytest.mark.slow),
+        ("append", "kill-all", "grpcio"),
+        ("counter", "lost-replies", "http2"),
+        ("sessions", "partition-leader", "grpcio"),
         pytest.param("set", "partition-in", "http2", marks=pytest.mark.long),
         pytest.param("stale", "pause-leader", "grpcio", marks=pytest.mark.long),
-        pytest.param("bank", "failpoint", "http2", marks=pytest.mark.slow),
+        ("bank", "failpoint", "http2"),
     ],
 )
 def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nemesis: str, front: str) -> None:

@@ -277,6 +277,7 @@ def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdm
     assert "these nodes share 1 host," in result.stderr
 
 
+@pytest.mark.slow
 def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdmin) -> None:
     """The cluster is made all the same. It does not look for longer than half of what is left of the timeout."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")

@@ -185,6 +185,7 @@ def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
     assert "0\n" == here("scan", "raftcache-bench/", "--count").stdout
 
 
+@pytest.mark.slow
 def test_a_node_is_killed_and_comes_back(cluster: Shell, here: Run) -> None:
     """The others go on; the status says who is missing; what was written meanwhile is there."""
     before = cluster.nodes("default")["n2"]
@@ -352,6 +353,7 @@ def test_a_closed_terminal_ends_the_cluster(state_home: Path, tmp_path: Path, mo
     assert not (state_home / "raftcache" / "dev" / "closed.json").exists()
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_start_shows_its_last_words(shell: Shell, tmp_path: Path) -> None:
     """And nothing of the cluster is left running."""
     (tmp_path / "n1").mkdir()
@@ -418,6 +420,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
     assert 0 == status, errors
 
 
+@pytest.mark.slow
 def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> None:
     """Exit code 1, in words."""
     (document,) = json.loads(cluster("dev", "ps", "--tag", "default", "-o", "json"))["clusters"]

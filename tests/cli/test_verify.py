@@ -68,6 +68,7 @@ def damage_entry(data: Path) -> None:
     flip(segment, segment.read_bytes().index(b"secret10"))
 
 
+@pytest.mark.slow
 def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
     """Not even LMDB's lock file is touched."""
     found = verified(run, data)

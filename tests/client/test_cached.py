@@ -41,6 +41,7 @@ def call(client: Client, function: Callable[[], Any], **options: Any) -> Any:
     return Context().run(cached(client, **{"ttl": HOUR, "key": "k", "fail_open": False, **options})(function))
 
 
+@pytest.mark.slow
 def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """They share nothing but the cluster, and the computation lasts until all others wait."""
     waiting, all_wait = set(), Event()

@@ -90,6 +90,7 @@ print(json.dumps({"early": early, "outcome": outcome, "tops": sorted(tops)}))
 """
 
 
+@pytest.mark.slow
 def test_the_client_works_with_grpcio_and_protobuf_alone() -> None:
     """Whoever installs it without extras has nothing else; and importing the package itself costs nothing."""
     run = subprocess.run(

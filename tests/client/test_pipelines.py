@@ -27,6 +27,7 @@ def leaders_stay(cluster: Cluster) -> None:
     cluster.wait_home()
 
 
+@pytest.mark.slow
 def test_operations_on_a_key_take_effect_in_order(client: Client, name: str) -> None:
     """However many are under way, over all shards at once."""
     with client.pipeline(window=200) as pipeline:
@@ -39,6 +40,7 @@ def test_operations_on_a_key_take_effect_in_order(client: Client, name: str) -> 
         assert b"100" == entry.value, "a read sees the writes before it"
 
 
+@pytest.mark.slow
 async def test_operations_on_a_key_take_effect_in_order_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:

@@ -44,6 +44,7 @@ def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
         assert 0 == client.count(prefix="half:")
 
 
+@pytest.mark.slow
 def test_a_range_delete_outlasts_a_leader_and_is_watched(cluster: Cluster) -> None:
     """Each key is told as deleted once, a lease loses its key, and a key that is created meanwhile stays."""
     keys, victim = sorted(b"swept:%d" % n for n in range(40)), cluster.leader_of(SHARDS)

@@ -121,6 +121,7 @@ def test_a_refusal_says_whose_certificate_it_was(reason: str | None, told: str) 
     assert told in reason_of(error)
 
 
+@pytest.mark.slow
 async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
     """Certificates live for months, programs for longer: the next connection is made with what is there now."""
     stranger = Authority().issue("client")

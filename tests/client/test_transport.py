@@ -145,6 +145,7 @@ async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTranspo
     assert [None, b"7", b"7"] == [dict(head).get(b"raftcache-cluster") for head in node.heads]
 
 
+@pytest.mark.slow
 @each_transport
 async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
     monkeypatch: pytest.MonkeyPatch, kind: Any
@@ -381,6 +382,7 @@ async def test_a_node_that_came_back_is_found(kind: Any) -> None:
                 peer.hang_up()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hello", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x15\x03\x03\x00\x02\x02\x46", b"\0" * 40])
 @each_transport
 async def test_who_speaks_something_else_was_never_asked(hello: bytes, kind: Any) -> None:
@@ -426,6 +428,7 @@ async def test_a_call_that_was_not_written_when_its_connection_broke_had_no_effe
         assert 1 == len(pair.node.heads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["the client is closed", "the node breaks HTTP/2", "the node resets the stream"])
 async def test_a_call_that_leaves_after_its_end_may_have_had_an_effect(how: str) -> None:
     """It is settled between its turn and the write at the end of that, which carries it out all the same."""

@@ -90,6 +90,7 @@ def test_fragments_are_put_together(client: Client, name: str) -> None:
         assert [600_000] * 3 == [len(event.value or b"") for event in islice(watch, 3)]
 
 
+@pytest.mark.slow
 def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: str) -> None:
     """That is how a program stops the thread that watches; the node forgets the watcher."""
     with ThreadPoolExecutor() as threads, client.watch(name) as watch:

@@ -54,6 +54,7 @@ def log_in(wiki: str, user: str) -> str:
     return ask(wiki, "/login", user).headers["Set-Cookie"].partition(";")[0]
 
 
+@pytest.mark.slow
 def test_a_session_holds_in_every_copy_until_logout(wikis: list[str]) -> None:
     """And nobody edits without one."""
     cookie = log_in(wikis[0], "ada")

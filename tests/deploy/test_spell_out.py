@@ -174,6 +174,7 @@ def reused_exception_names(source: str) -> list[int]:
     return lines
 
 
+@pytest.mark.slow
 def test_no_compiled_function_catches_two_types_under_one_name() -> None:
     """mypyc gives the name one type, so catching the other raises `TypeError`: a handler's bug closed the whole connection."""
     assert {} == {

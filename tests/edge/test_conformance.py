@@ -164,6 +164,7 @@ async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.Monk
     await bench.stop(0)
 
 
+@pytest.mark.slow
 async def test_large_messages_both_ways_at_once(bench: Bench) -> None:
     """Many messages above every window, on one connection: they take turns, and all arrive."""
     values = {b"k%d" % number: bytes([number]) * (200 << 10) for number in range(40)}

@@ -23,6 +23,7 @@ from tests.edge.fuzz.on_frames import mutate_frames, taken_apart
 from tests.edge.fuzz.targets import TARGETS
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("target", TARGETS)
 def test_the_corpus_finds_nothing(target: str) -> None:

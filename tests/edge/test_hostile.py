@@ -296,6 +296,7 @@ async def test_data_dribble_cve_2019_9511() -> None:
         await client.close()
 
 
+@pytest.mark.slow
 async def test_internal_data_buffering_cve_2019_9517() -> None:
     """A client that opens all windows and reads nothing from its socket: its answers are dropped, and it with them."""
     async with scene(limits=ClientLimits(held_bytes_max=4 << 20)) as found:
@@ -366,6 +367,7 @@ async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
         await client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 async def test_a_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who connects and says nothing, or does not answer pings, is cut off."""

@@ -84,6 +84,7 @@ def test_the_oracle_decodes_what_we_encode(lists: list[Fields], sizes: list[int]
         assert fields == own.decode(block).fields
 
 
+@pytest.mark.slow
 @given(st.lists(header_lists, max_size=8), st.booleans())
 def test_we_decode_what_the_oracle_encodes(lists: list[Fields], is_huffman: bool) -> None:
     """The other way round; every list twice, so that the decoder's cache is used."""

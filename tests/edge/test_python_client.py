@@ -25,6 +25,7 @@ def endpoint(bench: Bench) -> str:
     return f"127.0.0.1:{bench.port}"
 
 
+@pytest.mark.slow
 async def test_calls_errors_and_streams_of_a_loop(bench: Bench, transport: Transport) -> None:
     """Unary calls, a thousand at once; a condition that fails; a request that is refused; a pipeline."""
     rc = AsyncClient(endpoint(bench), timeout=PATIENCE_SECONDS, sessions=False, routing="gateway", transport=transport)

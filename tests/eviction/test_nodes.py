@@ -78,6 +78,7 @@ def test_a_new_leader_knows_what_was_read(policy: str) -> None:
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @by_use
 def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,6 +110,7 @@ def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.slow
 @by_use
 @pytest.mark.parametrize("answers", [True, False])
 def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
@@ -183,6 +185,7 @@ def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
     assert 99_800 < cache.table.usage[CACHE].record_bytes <= 100_000
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each entry brings five times what one eviction removes. Writes wait; none is refused."""

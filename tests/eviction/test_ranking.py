@@ -16,6 +16,7 @@ from tests.kv.shard import TERM, Shard
 KEYS = st.sampled_from([b"%d" % number for number in range(8)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRACES)
 @pytest.mark.parametrize(("policy", "kind", "points"), [("lru", Ranking, 0), ("lfu", FrequencyRanking, 2)])
 def test_a_ranking_hits_as_often_as_its_reference(name: str, policy: str, kind: type[Ranking], points: int) -> None:
@@ -53,6 +54,7 @@ WRITES = st.lists(st.tuples(KEYS, st.sampled_from([0, 60_000, None])))
 """Puts with their TTL; None: a delete."""
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["none", "lru", "ttl"]), WRITES, WRITES, st.lists(KEYS), st.integers(1, 4))
 def test_evict_removes_only_what_is_unchanged_and_too_much(
     policy: str,

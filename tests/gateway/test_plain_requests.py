@@ -36,6 +36,7 @@ def test_a_put_is_read_as_it_was_written(key: bytes, value: bytes, stamp: Sessio
         assert (key, value, ttl_ms, stamp) == plain_put(message_of(key, value, ttl_ms, stamp).SerializeToString())
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(SIZES, SIZES | st.just(0), st.binary(min_size=1, max_size=4)), min_size=1), st.data())
 def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], data: st.DataObject) -> None:
     """Puts of one size follow each other, and others."""

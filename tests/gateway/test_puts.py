@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -49,6 +50,7 @@ def went_the_short_way(caller: Caller) -> bool:
     return any(isinstance(request.operation, PutMany) for request in caller.node.requests)
 
 
+@pytest.mark.slow
 @given(st.lists(PLAIN, min_size=1, max_size=8))
 def test_plain_puts_are_answered_as_if_sent_alone(items: list[kv_pb2.Operation]) -> None:
     """The same keys, revisions, headers and results; one request to each shard in place of one for each put."""

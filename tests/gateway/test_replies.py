@@ -73,6 +73,7 @@ def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
     assert ["", "", "", "OVERLOADED"] == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2_000])
 def test_every_page_of_a_scan_fits(size: int) -> None:
     """Its entries have more to them than keys and values."""

@@ -79,6 +79,7 @@ def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]
     monkeypatch.setattr(Archive, "_write", acting)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path: Path) -> None:
     """With another number of shards. One shard holds all of a namespace that evicts, far beyond an even share."""
     command(old, "namespace", "create", "hot", "--max-keys", 100, "--evict", "lru", "--default-ttl", "1h")
@@ -120,6 +121,7 @@ def settings(cluster: Cluster) -> tuple[Any, ...]:
     return dict(cluster.info().settings), [(each.name, each.settings) for each in listed]
 
 
+@pytest.mark.slow
 def test_an_interrupted_save_goes_on_behind_its_last_part(
     old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +145,7 @@ def test_an_interrupted_save_goes_on_behind_its_last_part(
     assert written[1] in command(old, "backup", "restore", tmp_path, code=Exit.FAILURE)
 
 
+@pytest.mark.slow
 def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
     old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

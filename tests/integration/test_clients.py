@@ -125,6 +125,7 @@ def test_killed_leaders_and_killed_cluster_lose_nothing(cluster: Cluster, storm:
     assert [] == lost(cluster, storm.writers.acknowledged)
 
 
+@pytest.mark.slow
 def test_storms_of_kills_count_every_increment_once(storm: Storm) -> None:
     """Retried under a session, each increment is applied exactly once: the counters are what was acknowledged."""
     assert {} == storm.counting.errors
@@ -132,6 +133,7 @@ def test_storms_of_kills_count_every_increment_once(storm: Storm) -> None:
     assert storm.counting.counted.total() > 40
 
 
+@pytest.mark.slow
 @needs_node
 def test_nodejs_client_loses_nothing_that_it_was_told_is_written(cluster: Cluster, storm: Storm) -> None:
     """Every key that the Node.js client printed as acknowledged has its value after the storm."""

@@ -70,6 +70,7 @@ def number(output: str, name: str) -> int:
     return int(found[1].replace(",", ""))
 
 
+@pytest.mark.slow
 def test_demo_kills_nodes_and_loses_nothing(tmp_path: Path) -> None:
     """Every acknowledged write is verified, the exit status is 0, and neither data nor processes are left."""
     done = run_demo(tmp_path)

@@ -143,6 +143,7 @@ def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
     )
 
 
+@pytest.mark.slow
 def test_wiped_node_does_not_come_back_under_its_old_name(three: Cluster) -> None:
     """An empty directory is a new node: it has a new id, holds nothing, and the cluster does not take it for the old one.
 

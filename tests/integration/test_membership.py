@@ -58,6 +58,7 @@ def voters(cluster: Cluster, shard: int) -> set[int]:
     return {replica.node for replica in found.replicas if replica.membership == "voter"}
 
 
+@pytest.mark.slow
 def test_grow_heal_and_shrink_under_load_loses_nothing(tmp_path: Path) -> None:
     """3 nodes to 5, one killed and wiped and replaced by a new one, two removed, back to 3; writers never stop."""
     settings = {"storage.log_bytes_per_checkpoint": "256KiB", "storage.trailing_log_bytes": "64KiB"}

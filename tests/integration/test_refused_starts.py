@@ -172,12 +172,14 @@ def test_node_that_cannot_start_says_why_and_what_to_do(outcome: Outcome, name: 
     assert len(sentence) < 600, sentence
 
 
+@pytest.mark.slow
 def test_files_of_somebody_else_are_left_alone(outcome: Outcome) -> None:
     """A refused directory has nothing in it but the lock that was taken to look."""
     data = outcome.nodes["directory of somebody else"].data
     assert {"thesis.odt"} == {path.name for path in data.iterdir()} - {"lock"}
 
 
+@pytest.mark.slow
 def test_neighbour_is_none_the_worse(outcome: Outcome) -> None:
     """Whoever holds a directory and its ports goes on, whatever is tried beside it."""
     assert outcome.neighbour.running

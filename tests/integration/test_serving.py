@@ -77,6 +77,7 @@ def test_healthy_node_is_ready_in_every_way(cluster: Cluster) -> None:
             wait_until(lambda node=node, name=name: SERVING == health(cluster, node, name), name)  # type: ignore[misc]
 
 
+@pytest.mark.slow
 def test_loaded_leader_makes_many_commands_durable_at_once(cluster: Cluster) -> None:
     """Some streams with many commands outstanding: at least 20 of them share an fsync, with nothing held back for it."""
     leader = cluster.leader_of(1)
@@ -115,6 +116,7 @@ async def _stream(address: str, prefix: bytes) -> None:
     assert COMMANDS == succeeded
 
 
+@pytest.mark.slow
 def test_node_that_belongs_to_no_cluster_is_alive_and_not_ready(cluster: Cluster) -> None:
     """It says what to do, in /readyz and to whoever sends it a request."""
     node = cluster.add_node()
@@ -137,6 +139,7 @@ def test_node_that_belongs_to_no_cluster_is_alive_and_not_ready(cluster: Cluster
         cluster.nodes.remove(node)
 
 
+@pytest.mark.slow
 def test_node_whose_words_nobody_reads_serves_and_ends(tmp_path: Path) -> None:
     """Its standard streams lead into a pipe that is full from the start. It neither waits nor hangs."""
     [node] = Cluster(tmp_path, nodes=1).nodes
@@ -160,6 +163,7 @@ def test_node_whose_words_nobody_reads_serves_and_ends(tmp_path: Path) -> None:
         os.close(writer)
 
 
+@pytest.mark.slow
 def test_node_without_quorum_is_alive_and_not_ready(cluster: Cluster) -> None:
     """/livez stays 200, so that nobody restarts a healthy minority; /readyz and gRPC's readiness name what is missing."""
     survivor = cluster.leader_of(1)

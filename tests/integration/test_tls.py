@@ -174,6 +174,7 @@ def test_client_does_not_take_a_stranger_for_the_cluster(cluster: Cluster, their
     assert "certificate" in refusal.message.lower()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("certified", [True, False], ids=["another authority", "no TLS"])
 def test_node_of_strangers_is_not_taken_in(cluster: Cluster, theirs: Path, certified: bool) -> None:
     """Nor does it hear anything: the handshake ends before a word about the cluster is said."""
@@ -198,6 +199,7 @@ def cluster_of(node: Node) -> int:
     return cluster
 
 
+@pytest.mark.slow
 def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
     cluster: Cluster, ours: Path, theirs: Path
 ) -> None:

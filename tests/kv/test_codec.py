@@ -47,6 +47,7 @@ from tests.kv.strategies import COMMANDS, OPERATIONS, RESULTS
 ENTRY = KeyEntry(b"k", b"v", 2, Revision(3), Revision(5))
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=6), st.integers(0, INTEGER_MAX))
 @example([], INTEGER_MAX)
 def test_a_batch_survives_its_bytes(commands: list[Command], proposed_ms: int) -> None:

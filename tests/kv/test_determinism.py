@@ -40,6 +40,7 @@ ADVISORY = {"key_queues.py": {"call of hash()"}, "ranking.py": {"import of math.
 PROJECT = ("raftcache.kv", "raftcache.ids", "raftcache.errors")
 
 
+@pytest.mark.slow
 def test_interpreters_with_other_hash_seeds_agree() -> None:
     """Two processes with different PYTHONHASHSEED write the same records and give the same answers as this one."""
     expected = amount(sample_log(7), flush_every=0, reload_every=0)

@@ -59,6 +59,7 @@ def test_random_bytes_stop_or_apply_alike_on_every_replica(data: bytes, version:
     assert outcome(data) == outcome(data)
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4), st.data())
 @settings(max_examples=60)
 def test_damaged_and_senseless_batches_stop_or_apply_alike(commands: list[Command], draw: st.DataObject) -> None:

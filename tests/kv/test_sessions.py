@@ -416,6 +416,7 @@ def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
     assert not shard.machine.sessions_to_close(opening=1)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @given(st.data())
 @settings(max_examples=100, deadline=None)

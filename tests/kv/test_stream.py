@@ -60,6 +60,7 @@ def test_tables_can_be_chosen() -> None:
     assert [b"D\0\0\0\0a"] == [key for key, _ in everything(loaded(b"".join(dump(shard.records, tables=b"D"))))]
 
 
+@pytest.mark.slow
 @given(CONTENTS, st.data())
 @settings(max_examples=200)
 def test_a_damaged_stream_is_never_loaded(contents: dict[bytes, bytes], draw: st.DataObject) -> None:

@@ -40,6 +40,7 @@ def test_an_intact_state_has_no_problems(shard: Shard) -> None:
     assert shard.machine.state_hash == found.state_hash
 
 
+@pytest.mark.slow
 def test_any_flipped_bit_anywhere_is_found(shard: Shard) -> None:
     """Keys and records of all tables; each flip alone is a problem."""
     rng = random.Random(5)

@@ -53,6 +53,8 @@ def mutant_of(change: str) -> Mutant:
 # --- What is drawn --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_one_seed_draws_one_sample() -> None:
     """The same seed gives the same mutants, in an interpreter with another hash seed as well, and another seed others."""
     program = "from tests.mutants.mutations import sample; print([mutant.name for mutant in sample(50, 7)])"
@@ -69,6 +71,8 @@ def test_one_seed_draws_one_sample() -> None:
     assert here != [mutant.name for mutant in sample(50, 8)]
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_a_sample_is_spread_over_all_that_is_judged() -> None:
     """Every package has its share by size, and no function has many."""
     drawn = sample(200, 1)
@@ -113,6 +117,8 @@ def test_each_kind_of_change_is_found_and_what_nobody_notices_is_left_alone() ->
     assert expected == changes
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_every_change_of_the_product_compiles_and_changes_it() -> None:
     """A mutant that is no Python, or is the same Python, would be counted for nothing."""
     for mutant in sample(40, 2):
@@ -173,6 +179,8 @@ print(json.dumps(found))
 """
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 @pytest.mark.parametrize("broken", [True, False])
 def test_a_broken_majority_is_caught_by_tests_and_simulator_and_a_whole_one_by_neither(
     broken: bool, tmp_path: Path
@@ -189,6 +197,8 @@ def test_a_broken_majority_is_caught_by_tests_and_simulator_and_a_whole_one_by_n
     assert found["simulation"]["looked_at"] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_a_process_that_ends_or_hangs_is_an_answer(tmp_path: Path) -> None:
     """A mutant that ends the process, or never comes to an end, does not stop the campaign."""
     found: dict[str, str] = {}
@@ -220,6 +230,8 @@ def test_tests_that_enter_the_function_come_most_particular_first() -> None:
 # --- What is kept and told ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_a_campaign_goes_on_where_it_was(tmp_path: Path) -> None:
     """What was found is read again and not asked again; tests that have changed are asked about survivors alone."""
     campaign = Campaign.open(tmp_path, count=4, seed=1)
@@ -239,6 +251,8 @@ def test_a_campaign_goes_on_where_it_was(tmp_path: Path) -> None:
     assert set(last.mutants) - {caught} == asked
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
 def test_a_survivor_that_nobody_examined_is_named(tmp_path: Path) -> None:
     """The report says so, until a row of the document begins with its function and its change."""
     campaign = Campaign.open(tmp_path, count=4, seed=987)

@@ -113,6 +113,7 @@ def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool)
     assert isinstance(cluster.requests[0].operation, PutMany)
 
 
+@pytest.mark.slow
 def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -134,6 +135,7 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
     assert b"last" == cluster.call("Get", key=b"{t}k", namespace="late").entry.value[:5]
 
 
+@pytest.mark.slow
 def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
     """The catalog changes its leader meanwhile. A delete then makes room in any shard."""
     cluster = Cluster(keys_max=60)
@@ -156,6 +158,7 @@ def test_a_write_larger_than_any_share_gets_room() -> None:
     assert cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours").succeeded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
 @pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
 def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
@@ -169,6 +172,7 @@ def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Evic
         assert count == cluster.keys()
 
 
+@pytest.mark.slow
 def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
     """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
     cluster = Cluster(Nodes(1, shards=3), keys_max=60, eviction=Eviction.TTL)
@@ -200,6 +204,7 @@ def test_expiry_clears_a_full_namespace() -> None:
     assert [""] == cluster.fill(1, b"{t}new")
 
 
+@pytest.mark.slow
 def test_a_namespace_is_dropped_while_it_is_used() -> None:
     """Its successor is empty, a late write reaches neither, and the next leader removes the rest, a leased key included."""
     cluster = Cluster()

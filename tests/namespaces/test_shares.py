@@ -22,6 +22,7 @@ def fill(limit: int, claims: list[Claim], busy: int, *, evicts: bool) -> None:
                 claims[place].used, claims[place].wanted = share, 1
 
 
+@pytest.mark.slow
 @given(st.integers(1, 10_000), st.lists(st.integers(1, 9000), min_size=1, max_size=6), st.booleans(), st.integers())
 def test_shards_never_hold_more_than_the_limit(limit: int, slots: list[int], evicts: bool, seed: int) -> None:
     """Though steps reach only some shards, and shards write between their report and their new share."""

@@ -33,6 +33,7 @@ def others(nodes: Nodes, node: Node) -> list[Node]:
     return [other for other in nodes if other is not node]
 
 
+@pytest.mark.slow
 def test_checkpoints_are_taken_by_log_bytes_and_let_go_of_the_log() -> None:
     """The log stays short, and the trailing part is kept for followers that were away for a moment."""
     nodes = Nodes(3, log_bytes_per_checkpoint=2_000, trailing_log_bytes=500)
@@ -414,6 +415,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     assert leader.replica().log.start_index > sent.index
 
 
+@pytest.mark.slow
 def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     """More is written while it travels than the log may hold, and the log is kept for it all the same."""
     limits = {"log_bytes_per_checkpoint": 16 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 96 << 10}

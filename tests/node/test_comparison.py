@@ -93,6 +93,7 @@ def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
     assert nodes.make_leader(wrong).leads()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["sessions", "namespaces", "ownership"])
 def test_tables_beside_the_records_are_compared(part: str) -> None:
     """A kept reply, a count or an epoch that differs decides later commands differently, though all records are equal."""
@@ -115,6 +116,7 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
     assert "snapshot_installed" in wrong.observer.names()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""

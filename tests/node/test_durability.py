@@ -209,6 +209,7 @@ def test_readies_without_promises_are_not_kept_while_a_sync_is_in_flight() -> No
     assert len(leader.engine.log._group) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [True, False])
 def test_group_of_one_loses_nothing_to_a_power_cut(inline: bool) -> None:
     """Pitfall 22: there is nobody else who has it. The power is cut at the n-th operation of the disk, for every n; what was

@@ -197,6 +197,7 @@ def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: Nodes) -> 
     assert left_ms(nodes, new) is not None
 
 
+@pytest.mark.slow
 def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -> None:
     """By a leader that has restarted since they were written, and has collected its index from the records."""
     keys = [b"%d" % number for number in range(4 * REMOVALS_PER_TICK)]
@@ -210,6 +211,7 @@ def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -
     nodes.until(lambda: not any(map(records, nodes)), "all to be removed", ticks=8)
 
 
+@pytest.mark.slow
 def test_removal_keeps_up_with_clients(nodes: Nodes) -> None:
     """They create keys faster than the base rate removes them."""
     for round_ in range(6):

@@ -117,6 +117,7 @@ def test_replies_find_their_requests_in_whatever_order_they_came(
             assert outcome == reply.result
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(data=st.data())
 def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -> None:

@@ -53,6 +53,7 @@ def test_a_decommission_leaves_a_target_that_the_shards_leader_cannot_reach(heal
     assert {1, 2, 5} == voters(nodes[2])
 
 
+@pytest.mark.slow
 def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
     """The shard keeps its voters, and is free for other changes."""
     nodes = with_broken_link(spares=1)
@@ -104,6 +105,7 @@ def until_healed(nodes: Nodes, *members: int) -> None:
     assert set(members) == voters(nodes.lead()) == set(replica_ids(nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [2, 3], ids=["leader", "follower"])
 @pytest.mark.parametrize("spares", [0, 1])
 def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int) -> None:

@@ -106,6 +106,7 @@ def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: i
     works(nodes)
 
 
+@pytest.mark.slow
 def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it() -> None:
     """The disk stops at the n-th operation, for every n: the member starts again, is told again, and begins byte for byte
     as the others did."""
@@ -282,6 +283,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     works(nodes)
 
 
+@pytest.mark.slow
 def test_two_inits_at_once_do_not_tear_the_nodes_apart() -> None:
     """Two operators, two nodes, one moment: at most one goes through, and a repetition ends with one cluster."""
     for seed in range(5):

@@ -1,5 +1,7 @@
 """A full disk stops writes, and neither votes nor leaders."""
 
+import pytest
+
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.kv.codec import adds_data, encode_batch
@@ -42,6 +44,7 @@ def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
     assert found.entry is not None
 
 
+@pytest.mark.slow
 def test_votes_need_no_room_at_all() -> None:
     """Where even the last of it is too little, there is a leader all the same; it answers when there is room again."""
     nodes, leader, other, full = cluster()
@@ -53,6 +56,7 @@ def test_votes_need_no_room_at_all() -> None:
     assert isinstance(nodes.get(nodes.lead(), b"k59").result, GetResult)
 
 
+@pytest.mark.slow
 def test_what_waits_for_room_does_not_grow() -> None:
     """It is looked through in each turn. And when there is room, the leader hears at once what it waited for."""
     nodes, leader, other, full = cluster()

@@ -301,6 +301,7 @@ def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None
     reads_back(nodes, nodes.lead(), b"k")
 
 
+@pytest.mark.slow
 def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
     """The node died after it was named: `remove` of the replica that comes gives the change up, and another one can begin."""
     nodes = four()
@@ -363,6 +364,7 @@ def test_cancelling_too_late_finishes_the_change() -> None:
     assert {1, 2, 4} == {placed.node for placed in leader.engine.directory.shards[SHARD].replicas}
 
 
+@pytest.mark.slow
 def test_leader_with_an_old_directory_begins_nothing() -> None:
     """It missed that a change was cancelled: before it goes on with it, it asks the catalog."""
     nodes = Nodes(5, shards=2)
@@ -410,6 +412,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     assert [] == administer(nodes, leader.administration.cluster()).problems
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("knows_learner", [False, True])
 def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_learner: bool) -> None:
@@ -763,6 +766,7 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
     assert 2 <= len(attempts) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["draining", "disk"])
 def test_leadership_does_not_go_home_to_a_node_that_hands_it_off(reason: str) -> None:
     """A node that is leaving or has no room is left in peace: no shard goes back and forth between two nodes."""

@@ -163,6 +163,7 @@ def test_a_change_survives_the_loss_of_its_leader(kind: str, step: int) -> None:
     assert survives(kind, step)
 
 
+@pytest.mark.slow
 def test_a_cancel_at_any_step_tells_the_truth() -> None:
     """The op ends as cancelled if the old members are there, and as done if the new ones are."""
     outcomes = set()
@@ -272,6 +273,7 @@ def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", [(2,), (3,), (2, 3)])
 def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int, ...]) -> None:
     """They would hand the leadership back to it before they had removed it, five times a second and for ever."""
@@ -382,6 +384,7 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.slow
 def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     """Its shard could get no other change."""
     nodes = cluster()

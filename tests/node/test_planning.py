@@ -228,6 +228,7 @@ def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
     nodes.until(lambda: bool(planned(nodes)), "balance")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> None:
     """It answers and has room, so healing and decommission would wait for it for ever."""

@@ -189,6 +189,7 @@ class Run:
             assert done[key] <= counted <= done[key] + unknown[key], f"seed {self.seed}: {key!r} is {counted}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> None:

@@ -54,6 +54,7 @@ def passes(nodes: Nodes, node: Node, count: int) -> None:
     nodes.until(lambda: len(node.observer.of("scrub_finished")) >= wanted, "the scrub")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["flipped", "cut", "deleted"])
 @pytest.mark.parametrize("file", FILES)
 def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> None:

@@ -48,6 +48,7 @@ ONLY_GETS: list[type] = [StorageFull, StorageFull, GetResult]
 # --- Full disks ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_of_three_disks_are_full_in_turn() -> None:
     """Each time the leader's. Only puts stop, only while both are full, and nobody is restarted."""
     nodes, *_ = three()
@@ -66,6 +67,7 @@ def test_two_of_three_disks_are_full_in_turn() -> None:
     nodes.until(nodes.level, "equal states")
 
 
+@pytest.mark.slow
 def test_leader_with_room_spares_the_last_room_of_its_followers() -> None:
     """Deletes are refused before they have used it up, so the next leader can still answer."""
     nodes, leader, first, second = three(segment_bytes=256 << 10)
@@ -132,6 +134,7 @@ def write(nodes: Nodes, ticks: int, sync_ms: Callable[[Node], int]) -> None:
         node.scheduler.hold = False
 
 
+@pytest.mark.slow
 def test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick() -> None:
     """Within an election timeout. It stays away while the disk is slow, and returns afterwards, also without load."""
     nodes, home = cluster()
@@ -169,6 +172,7 @@ def test_node_that_has_not_synced_yet_outpaces_nobody() -> None:
     assert "disk_slow" not in home.observer.names()
 
 
+@pytest.mark.slow
 def test_disk_near_the_threshold_loses_its_leadership_once() -> None:
     """It is now nine, now seven times as slow as the others."""
     nodes, home = cluster()
@@ -262,6 +266,7 @@ CAUGHT_BY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_broken_build_is_caught(bug: str) -> None:

@@ -64,6 +64,7 @@ def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
     assert bytes(100) == found.entry.value
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_while_writes_never_rest() -> None:
     """Each brings more than a slice stores, and the next one comes at once."""
     nodes = Nodes(1, memtable_bytes=10 * MEMTABLE_BYTES)

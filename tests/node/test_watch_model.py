@@ -100,6 +100,7 @@ class Watched(RuleBasedStateMachine):
             assert sorted(follower.expected) == sorted(told, key=lambda event: event[0])
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_watchers_are_told_what_a_dictionary_went_through() -> None:
     """With windows and pages so small that watchers fall behind all the time."""

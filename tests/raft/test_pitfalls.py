@@ -785,6 +785,7 @@ def test_pitfall_44_stalled_process_does_not_cause_elections_for_ever() -> None:
     assert [(shell.id, shell.raft.term) for shell in cluster.leaders()] == [(1, 2)]
 
 
+@pytest.mark.slow
 def test_pitfall_45_cold_elections_are_short() -> None:
     """A thousand cold starts of three replicas: 99 in 100 have a leader within five timeouts."""
     took = sorted(cold_election(seed) for seed in range(1000))

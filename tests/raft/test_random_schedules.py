@@ -269,6 +269,7 @@ class Schedule:
             assert cluster[member].data() == leader.data()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_random_schedule_keeps_every_promise_and_converges(seed: int) -> None:
     """Whatever happens in whatever order, no invariant breaks, and a healed group converges."""

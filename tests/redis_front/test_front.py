@@ -88,6 +88,7 @@ def test_what_must_be_atomic_is_refused_over_slots() -> None:
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
 
 
+@pytest.mark.slow
 def test_long_transactions_and_limits() -> None:
     """Bytes count, not commands; an error names the limit."""
     wire = Fronts(4, shards=2).connect()

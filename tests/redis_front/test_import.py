@@ -93,6 +93,7 @@ def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: p
     assert set(both.old.keys()) == set(both.new.scan_iter(count=100))
 
 
+@pytest.mark.slow
 def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
     """Eviction would otherwise lose keys unnoticed."""
     both.old.mset({f"k{number}": number for number in range(600)})

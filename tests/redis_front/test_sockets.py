@@ -60,6 +60,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert [] == started.nodes[0].events("request_failed")
 
 
+@pytest.mark.slow
 def test_each_port_says_which_it_is(cluster: Cluster) -> None:
     """The line arrives although much is still unread."""
     with client_at(cluster.nodes[0].client_port) as client, pytest.raises(redis.RedisError, match=r"listen\.redis"):
@@ -69,6 +70,7 @@ def test_each_port_says_which_it_is(cluster: Cluster) -> None:
         assert b"Redis port; gRPC is at listen.client" in until_the_end(connection)
 
 
+@pytest.mark.slow
 def test_a_client_that_never_reads_is_evicted(cluster: Cluster) -> None:
     """It asks for terabytes. Others are served, and the node's memory stays bounded."""
     node = cluster.nodes[0]

@@ -7,6 +7,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_replicas_evict_alike_and_only_what_they_must() -> None:
     """Leaders crash and pause, states are replaced, policy and limit change."""
     verdicts = [run(seed, plan_with(seed, "evict")) for seed in (4, 5)]

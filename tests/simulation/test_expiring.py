@@ -7,6 +7,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_nothing_expires_early_and_nothing_comes_back() -> None:
     """Clocks are minutes apart, jump and drift; leaders crash and pause."""
     verdicts = [run(seed, plan_with(seed, "ttl")) for seed in range(1, 5)]

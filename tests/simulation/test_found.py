@@ -34,6 +34,7 @@ def calm_plan(settings: EngineSettings) -> Plan:
     )
 
 
+@pytest.mark.slow
 def test_a_backlog_is_applied_without_waiting_for_ticks() -> None:
     """A replica that comes back applies page after page (`committed_bytes_per_ready`), and not one page per heartbeat."""
     world = World(1, calm_plan(EngineSettings(committed_bytes_per_ready=1)))

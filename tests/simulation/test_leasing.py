@@ -8,6 +8,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
     """Clocks jump by minutes; leaders crash, and holders fall silent."""
     verdicts = [run(seed, plan_with(seed, "lease", "lock")) for seed in range(1, 3)]

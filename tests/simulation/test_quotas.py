@@ -7,6 +7,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
     """Shares move while leaders of shards and catalog crash and pause."""
     verdicts = [run(seed, plan_with(seed, "quota")) for seed in (2, 5)]

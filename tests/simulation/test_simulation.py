@@ -20,9 +20,9 @@ SEEDS = range(1000, 1060)
 @pytest.mark.parametrize(
     "seed",
     [
-        *SEEDS[:4],
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[4:20]),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[20:]),
+        *SEEDS[:1],
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[1:12]),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[12:]),
     ],
 )
 def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:

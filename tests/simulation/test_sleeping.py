@@ -8,6 +8,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_sleep_breaks_no_promise() -> None:
     """Leaders and followers do sleep in these worlds."""
     verdicts = [run(seed, sleepy(plan_with(seed))) for seed in (1, 3)]

@@ -11,6 +11,7 @@ def steered(seed: int) -> Verdict:
     return run(seed, draw_plan(seed, planner=True))
 
 
+@pytest.mark.slow
 def test_a_cluster_heals_and_balances_under_faults() -> None:
     """Short seeds run until both have happened."""
     missing = {"op: heal done", "op: balance done"}

@@ -7,6 +7,7 @@ from tests.simulation.run import run
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 def test_a_watcher_misses_nothing() -> None:
     """Its nodes crash, pause, and get snapshots."""
     verdicts = [run(seed, plan_with(seed, "watch")) for seed in range(1, 4)]

@@ -69,6 +69,7 @@ def test_flipped_bit_in_the_live_state_is_found_by_its_checkpoint(home: Home) ->
     replica.store.discard_live()
 
 
+@pytest.mark.slow
 def test_flipped_bits_anywhere_in_the_live_state_never_make_a_wrong_checkpoint(tmp_path: Path) -> None:
     """Wherever the bit lies, the checkpoint reports damage, or the process dies, or the bit meant nothing."""
     lines = victim(["flips", str(tmp_path), "16", "1"]).splitlines()
@@ -126,6 +127,7 @@ def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: p
     replica.store.discard_live()
 
 
+@pytest.mark.slow
 def test_full_map_loses_the_state_and_a_larger_one_rebuilds_it(home: Home) -> None:
     """The replica stops at the full map; opened with more room, it comes back by checkpoint and log."""
     replica = Replica(home)
@@ -199,6 +201,7 @@ def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> No
     live.close(synced=False)
 
 
+@pytest.mark.slow
 def test_full_map_at_a_clean_stop_leaves_no_marker(home: Home) -> None:
     """What could not be committed is not vouched for."""
     replica = Replica(home)
@@ -215,6 +218,7 @@ def test_full_map_at_a_clean_stop_leaves_no_marker(home: Home) -> None:
     replica.store.discard_live()
 
 
+@pytest.mark.slow
 def test_checkpoint_travels_as_a_logical_stream_between_formats(home: Home) -> None:
     """LMDB to memory, memory to LMDB, and LMDB to LMDB as if page sizes differed: the same records everywhere."""
     sender = Replica(home, 1).bootstrap()
@@ -388,6 +392,7 @@ def victim(arguments: list[str]) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=100).stdout
 
 
+@pytest.mark.slow
 def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path) -> None:
     """Bootstrap, checkpoint, receipt, install, clean stop and start, killed at every fifth step of the disk."""
     lines = victim(["operations", str(tmp_path), "5"]).splitlines()
@@ -398,6 +403,7 @@ def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path)
     assert lines[-1].endswith(" 0 0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("promises", [1, 4, 9])
 def test_kill_in_the_middle_of_a_busy_life_keeps_every_promise(tmp_path: Path, promises: int) -> None:
     """Killed somewhere between flushes, copies and installs, it comes back at or above the last promised index."""

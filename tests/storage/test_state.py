@@ -390,6 +390,7 @@ def test_flipped_bit_in_the_only_checkpoint_is_reported_not_served(home: Home, p
     sender.store.discard_live()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flipped", "cut", "header cut"])
 def test_damaged_newest_checkpoint_falls_back_to_an_older_one(home: Home, damage: str) -> None:
     """An older checkpoint that is still there serves; whether the log reaches it is the node's to check."""

@@ -200,6 +200,7 @@ def with_marker_left_to_chance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "consume_marker", consume)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sabotage", [without_directory_sync, without_file_sync, with_marker_left_to_chance])
 def test_canary_is_found_dead(monkeypatch: pytest.MonkeyPatch, sabotage: Callable[[pytest.MonkeyPatch], None]) -> None:
     """A store that leaves out one sync is caught by the tests above, so they test something."""

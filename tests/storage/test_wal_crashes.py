@@ -38,6 +38,7 @@ def run_with_crashes(seed: int, *, steps: int, crashes: int, power_cut: bool = F
             break
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(seed=st.integers(0, 2**32))
 def test_a_crash_at_any_operation_leaves_the_synced_log_and_at_most_a_prefix_of_the_rest(seed: int) -> None:

@@ -62,6 +62,7 @@ def filled_machine(seed: int) -> Machine:
     return machine
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     seed=st.integers(0, 7), place=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7), which=st.floats(0, 0.999)
@@ -116,6 +117,7 @@ def test_damage_anywhere_gives_the_log_or_a_floor_never_a_silently_shorter_log(s
         assert end <= floors.get(replica, wal.log(replica).end())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on", ["os", "simulated"])
 def test_a_tail_cut_at_every_byte_loses_the_unsynced_batch_or_nothing(on: str, tmp_path: Path) -> None:
     """Whichever bytes of the last, un-synced batch reach the disk, what was synced before is whole, and the cut stays."""

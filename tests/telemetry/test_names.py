@@ -29,6 +29,7 @@ def test_few_metrics_carry_a_shard() -> None:
     assert 14 >= sum("shard" in metric.labels for metric in names.METRICS)
 
 
+@pytest.mark.slow
 def test_every_event_in_the_code_is_in_the_table() -> None:
     """A name that nobody can look up would be reported as a bug at run time; here it is found before."""
     unknown = [

@@ -23,6 +23,7 @@ def test_every_kind_of_message_has_a_strategy() -> None:
     assert set(MESSAGES) == set(typing.get_args(Message))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 def test_message_comes_out_as_it_went_in(kind: type, data: st.DataObject) -> None:

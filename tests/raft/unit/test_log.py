@@ -115,6 +115,7 @@ OPERATIONS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @settings(max_examples=200, deadline=None)
 @given(st.lists(OPERATIONS, min_size=20, max_size=60), st.sampled_from([2, 1 << 20]))
