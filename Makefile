@@ -177,7 +177,7 @@ PYTEST := -m pytest -q -n 2 --dist loadgroup
 TESTS_OF_SOURCES := tests/test_project.py tests/test_docs.py tests/deploy/test_spell_out.py tests/mutants
 
 test: setup $(EXAMPLES_NODE)
-	$(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
 
 test-native: NATIVE := 1
 test-native: native-tree $(EXAMPLES_NODE)

@@ -1,7 +1,7 @@
 """What holds for all tests.
 
 Random tests print what replays them (`print_blob`) and have no deadline: a timing is never a pass criterion. They try the same
-cases on every day. To search for new ones, and many more: HYPOTHESIS_PROFILE=long make test.
+cases on every day: `make test` a quarter of those that `make check` tries. To search for new ones, and many more: HYPOTHESIS_PROFILE=long make test.
 
 `make test` runs two workers. What starts processes of its own runs in one of them, one test after the other: two clusters at
 a time would take each other's processor, and what they show is what happens when time passes.
@@ -23,6 +23,7 @@ from raftcache.version import BUILD
 from tests.support.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
+settings.register_profile("quick", settings.get_profile("default"), max_examples=25)
 settings.register_profile("long", settings.get_profile("default"), max_examples=5_000, derandomize=False)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 if settings().derandomize:

@@ -278,6 +278,7 @@ def test_lag_is_told_beside_that_of_a_loop_that_does_nothing() -> None:
     assert "an idle loop beside them 4.2" in found.measured
 
 
+@pytest.mark.slow
 def test_idle_loop_measures_in_a_process_of_its_own() -> None:
     """Twenty times a second, and no lag is negative."""
     found = idle_loop.finish(idle_loop.start(0.5), 30.0)

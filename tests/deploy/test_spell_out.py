@@ -151,6 +151,7 @@ def waits_with_an_exception(source: str) -> list[int]:
     return lines
 
 
+@pytest.mark.slow
 def test_nothing_compiled_waits_while_it_handles_an_exception() -> None:
     """mypyc forgets the exception meanwhile: a refused snapshot ended its sender with a segmentation fault."""
     assert {} == {path.name: lines for path in FILES if (lines := waits_with_an_exception(path.read_text()))}

@@ -258,6 +258,7 @@ async def test_old_connections_end_and_no_call_fails() -> None:
     await bench.stop(1)
 
 
+@pytest.mark.slow
 async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_reads() -> None:
     """An idle connection in a blocking client's pool acknowledges no goodbye and never hangs up."""
     bench = await serving()

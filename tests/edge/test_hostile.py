@@ -99,6 +99,7 @@ async def flooded(found: Scene, flood: Callable[[WireClient, int], None], *, cou
     return code
 
 
+@pytest.mark.slow
 async def test_rapid_reset_cve_2023_44487() -> None:
     """Streams that are opened and reset at once: the calls in flight stay few, and the client is cut off."""
 
@@ -121,6 +122,7 @@ async def test_reset_flood_cve_2019_9514() -> None:
         assert ENHANCE_YOUR_CALM == await flooded(found, flood, count=50_000)
 
 
+@pytest.mark.slow
 async def test_made_you_reset_cve_2025_8671() -> None:
     """Valid requests, and then a frame that forces the server to reset them."""
 

@@ -111,6 +111,7 @@ async def shown(port: int) -> bytes:
     return certificate
 
 
+@pytest.mark.slow
 async def test_new_connections_see_renewed_certificates(kind: str) -> None:
     """Those that are up go on."""
     authority = Authority()

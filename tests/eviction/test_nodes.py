@@ -68,6 +68,7 @@ def test_reads_in_transactions_count() -> None:
     assert HOT[:1] == hot_survivors(cache)
 
 
+@pytest.mark.slow
 @by_use
 def test_a_new_leader_knows_what_was_read(policy: str) -> None:
     """The old one crashes, and hands nothing over."""
@@ -94,6 +95,7 @@ def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.Monk
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.slow
 def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
     """It has missed the reads, and becomes the leader."""
     cache = full_cache("lru")

@@ -168,6 +168,7 @@ def test_random_keys_are_even_though_shards_are_not() -> None:
     assert all(35 < drawn[key] < 85 for key in keys), drawn
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("blocks_max", [4, 256])
 def test_a_shard_picks_every_key_of_the_namespace_and_no_other(

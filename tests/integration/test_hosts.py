@@ -65,6 +65,7 @@ def counting(hosts: Hosts, routing: str) -> Iterator[None]:
         counter.result()
 
 
+@pytest.mark.slow
 def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One address makes a cluster of both. Only the supervisor speaks to systemd, and its admin port answers for all."""
     monkeypatch.setenv("NOTIFY_SOCKET", f"@raftcache-test-{os.getpid()}")

@@ -64,6 +64,7 @@ def test_cluster_is_upgraded_node_by_node_and_back(cluster: Cluster) -> None:
     assert [] == lost(cluster, client.acknowledged | plain.acknowledged)
 
 
+@pytest.mark.slow
 def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> None:
     """Refused while a node runs the older release; afterwards that release refuses to start on any node's data."""
     first, second, last = cluster.nodes

@@ -157,6 +157,7 @@ def test_blocks_stay_small_and_few() -> None:
     assert len(fingerprints._marks) <= 2
 
 
+@pytest.mark.slow
 def test_a_large_state_is_covered_step_by_step() -> None:
     """Loading costs a bounded time; a key lost before its turn is noticed when all have been counted."""
     shard = Shard()

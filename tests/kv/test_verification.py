@@ -57,6 +57,7 @@ def test_any_flipped_bit_anywhere_is_found(shard: Shard) -> None:
             assert not verify(records).ok, (key, at)
 
 
+@pytest.mark.slow
 def test_any_missing_record_is_found(shard: Shard) -> None:
     """Each record, taken away, is missed; a missing key is named by its slot."""
     for key, _ in list(shard.records.scan(b"", None)):

@@ -182,6 +182,7 @@ def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
     assert 55 <= cluster.keys() <= 60 + 3
 
 
+@pytest.mark.slow
 def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
     """The operator is told, and overwrites go on."""
     cluster = Cluster()
@@ -235,6 +236,7 @@ def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
     assert ([], revision + 3) == (table.namespaces.leftovers(), table.revision)
 
 
+@pytest.mark.slow
 def test_a_silent_shard_holds_up_no_other() -> None:
     """It follows when it is heard again. Without limits nodes then stop asking."""
     cluster = Cluster(keys_max=30)

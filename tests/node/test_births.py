@@ -106,6 +106,7 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
     nodes.until(lambda: grown(nodes), "the shard to be complete")
 
 
+@pytest.mark.slow
 def test_founder_without_room_on_its_disk_waits_for_it() -> None:
     """The node goes on with its other replicas, whichever step of the birth finds the disk full."""
     for operation in ("mkdir", "pwrite", "rename"):

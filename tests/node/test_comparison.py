@@ -76,6 +76,7 @@ def value(nodes: Nodes, node: Node) -> bytes:
     return asked.result.entry.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
     """Also where its own checkpoint has the wrong state already, and where it is the leader: then another one leads."""
@@ -162,6 +163,7 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
     assert b"v" == value(nodes, followers[1])
 
 
+@pytest.mark.slow
 def test_recount_waits_for_room_on_the_disk() -> None:
     """A replica that cannot write a checkpoint when it is asked recounts later, and serves no damaged state until chance finds it."""
     nodes, leader, followers = written()
@@ -174,6 +176,7 @@ def test_recount_waits_for_room_on_the_disk() -> None:
     nodes.until(lambda: "state_lost" in followers[1].observer.names(), "the damage to be found", 3 * ROUND)
 
 
+@pytest.mark.slow
 def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     """Two that differ and both add up: `status` says so, each recounts once, and the third decides when it is back."""
     nodes, leader, followers = written()
@@ -205,6 +208,7 @@ def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
     nodes.until(nodes.level, "the new state")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_error", [True, False])
 def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that is silent, or answers with an error, is unknown; the others are still compared."""

@@ -82,6 +82,7 @@ def test_change_moves_few_bytes() -> None:
         assert b"2 " == node.disk.open(f"{DATA}/directory.json").pread(2, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", [2, 4, 5, 6, 9])
 @pytest.mark.parametrize("way", ["catalog", "push", "question"])
 def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -139,6 +139,7 @@ def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stop
     assert reason in notice
 
 
+@pytest.mark.slow
 def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
     """The target answers and has room, so the decommission would wait for it for ever, or choose it again."""
     nodes = cluster("balance off", spares=1)
@@ -154,6 +155,7 @@ def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
     assert ({1, 2, 5}, {1, 2, 4}) == (voters(nodes[1]), voters(nodes[1], CATALOG))
 
 
+@pytest.mark.slow
 def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
     """The shard has given up its third voter by then, so the op cannot be cancelled and must end with a new one."""
     nodes = cluster("heal.after 1s", "balance off", spares=0)

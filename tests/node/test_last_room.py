@@ -32,6 +32,7 @@ def cluster() -> tuple[Nodes, Node, Node, Node]:
     raise AssertionError("the log takes everything")
 
 
+@pytest.mark.slow
 def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
     """Its vote passes what waits for room, and the first entry of the term gets the last of it: before, nobody may be answered."""
     nodes, leader, other, full = cluster()
@@ -101,6 +102,7 @@ def test_nothing_is_taken_that_no_majority_could_keep() -> None:
     assert isinstance(nodes.put(leader, b"k").result, WriteResult)
 
 
+@pytest.mark.slow
 def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
     """All disks may be full for hours. Ten times a second and shard, that took a thousand shards most of their time."""
     nodes = Nodes(3, shards=20)
@@ -120,6 +122,7 @@ def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
     assert 2 * len(nodes.nodes) * (len(nodes.nodes) - 1) == len(questions), "each node asks each other once a second"
 
 
+@pytest.mark.slow
 def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
     """The disks have had room for days; what it knew when it last led is no reason to refuse a write."""
     nodes, leader, other, full = cluster()
@@ -136,6 +139,7 @@ def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
     assert isinstance(nodes.put(leader, b"k").result, WriteResult)
 
 
+@pytest.mark.slow
 def test_deletes_go_on_until_the_last_room_is_for_leaders() -> None:
     """With every disk full: puts are refused, deletes are not, and in the end they are refused too, and not left to wait."""
     nodes = Nodes(3, segment_bytes=64 << 10)

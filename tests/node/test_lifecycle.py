@@ -61,6 +61,7 @@ def checkpoint(nodes: Nodes, node: Node, shard: ShardId = SHARD) -> Index:
 # --- Bugs and poison ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("error", [AssertionError("a bug"), KeyError("a bug"), UnsupportedVersion("a newer entry")])
 @pytest.mark.parametrize("where", ["apply", "step", "tick", "persisted", "propose"])
@@ -97,6 +98,7 @@ def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
         assert [broken.replica_id] == [event["replica"] for event in events]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pitfall 41: an entry that cannot be applied is met again after each rebuild; the pauses grow, nothing is skipped."""
@@ -690,6 +692,7 @@ def test_wall_clock_before_1970_stops_nobody() -> None:
     assert machine.clock_ms >= 0
 
 
+@pytest.mark.slow
 def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_new_one() -> None:
     """Pitfall 25: the follower's disk stops at the n-th operation, for every n; it starts again, and is level in the end."""
     interrupted = 0

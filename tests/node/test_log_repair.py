@@ -247,6 +247,7 @@ def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_ful
     assert_heals(nodes, 10)
 
 
+@pytest.mark.slow
 def test_clean_state_survives_a_power_cut_during_the_start() -> None:
     """It is the last copy of the damaged entries until its checkpoint is durable."""
     nodes = Nodes(1)

@@ -114,6 +114,7 @@ def test_group_grows_to_five_and_shrinks_to_three() -> None:
     reads_back(nodes, fifth, b"k")
 
 
+@pytest.mark.slow
 def test_many_changes_that_end_together_are_recorded_together() -> None:
     """One write for each leading node, not for each shard: those of a hundred shards would be in each other's way for a minute."""
     count = 24
@@ -330,6 +331,7 @@ def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
     assert {1, 2, 3, 4} == voters(nodes.lead())
 
 
+@pytest.mark.slow
 def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     """The shard had no leader to take the first step: the directory is as before, and the id is not used again."""
     nodes = four()
@@ -349,6 +351,7 @@ def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     nodes.until(lambda: nodes[4].engine.local(SHARD) is None, "its replica to be gone")
 
 
+@pytest.mark.slow
 def test_cancelling_too_late_finishes_the_change() -> None:
     """The newcomer votes already: taking it out again would be another change, so this one is brought to its end."""
     nodes = four()
@@ -393,6 +396,7 @@ def test_leader_with_an_old_directory_begins_nothing() -> None:
     assert {3, 4, 5} == voters(old, shard)
 
 
+@pytest.mark.slow
 def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     """The directory lists three and two vote, after a change by an old directory: a new replica comes on the same node."""
     nodes = Nodes(3)
@@ -450,6 +454,7 @@ def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
     assert later is step.transform(later)
 
 
+@pytest.mark.slow
 def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
     """Asked of a node that missed the last change: it asks the catalog before it says that there is nothing to do."""
     nodes = four()
@@ -691,6 +696,7 @@ def test_change_that_is_cleared_twice_is_cleared_once() -> None:
     assert epoch == leader.engine.directory.epoch
 
 
+@pytest.mark.slow
 def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
     """Its addresses in the directory follow by themselves, and all others learn them."""
     nodes = Nodes(3)
@@ -708,6 +714,7 @@ def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
     assert epoch == nodes[1].engine.directory.epoch, "once is enough"
 
 
+@pytest.mark.slow
 def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of a change, and a node's own entry: a refusal delays them and is not the end of it."""
     nodes = four()

@@ -157,6 +157,7 @@ def test_a_change_survives_the_loss_of_its_leader_at_every_step(kind: str) -> No
     assert steps >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "step"), [("move", 1), ("drain", 2), ("decommission", 12), ("restore", 5)])
 def test_a_change_survives_the_loss_of_its_leader(kind: str, step: int) -> None:
     """A few cases of the long test."""
@@ -181,6 +182,7 @@ def test_a_cancel_at_any_step_tells_the_truth() -> None:
     assert {"cancelled by an operator", "the cancel came too late", ""} == outcomes
 
 
+@pytest.mark.slow
 def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     """The node is the catalog's preferred leader, and would get it back."""
     nodes = cluster()
@@ -262,6 +264,7 @@ def file_and_fill(nodes: Nodes, goal: Goal) -> None:
     administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "4"))
 
 
+@pytest.mark.slow
 def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
     """Moves to it would never end, and keep all others in the queue."""
     nodes = cluster()

@@ -1,5 +1,7 @@
 """What a shard's leader proposes by itself (`raftcache/node/own_proposals.py`)."""
 
+import pytest
+
 from raftcache.errors import NotLeader, Overloaded, RaftCacheError
 from raftcache.ids import Slot
 from raftcache.kv.operations import Result, SetOwnership, WriteResult
@@ -91,6 +93,7 @@ def test_a_proposal_does_not_follow_a_leadership_that_is_handed_over() -> None:
         assert {before} == {epoch_of(node) for node in nodes}
 
 
+@pytest.mark.slow
 def test_own_proposals_are_bounded() -> None:
     """Whoever proposes without waiting for results is refused, and clients are served all the same."""
     nodes = Nodes(3)

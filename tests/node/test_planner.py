@@ -32,6 +32,7 @@ def zones(cluster: PaperCluster) -> set[int]:
     return {len({cluster.site(node).zone for node in voters}) for voters in cluster.voters.values()}
 
 
+@pytest.mark.slow
 def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
     """100 nodes, 1,000 shards: exactly the lost replicas move, a few at a time, the catalog's first, and not before their time."""
     cluster = PaperCluster(100, 1_000, in_three_zones)

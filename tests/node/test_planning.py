@@ -109,6 +109,7 @@ def test_a_decision_by_an_old_directory_is_dropped() -> None:
         assert newer is with_steps(newer, steps, seen=seen, now_ms=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [False, True])
 def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -> None:
     """Each of its ticks takes twice its time."""
@@ -177,6 +178,7 @@ def test_a_leader_that_is_elected_again_watches_anew() -> None:
     nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead again")
 
 
+@pytest.mark.slow
 def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> None:
     """No leader stays for `heal.after`, and none heals before it is over."""
     nodes = cluster("heal.after 20s", "balance off", "balance.after 1s")
@@ -187,6 +189,7 @@ def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> No
         assert healing == bool(planned(nodes))
 
 
+@pytest.mark.slow
 def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     """The other node was alive for most of it."""
     nodes = cluster("heal.after 10s", "heal off", "balance off", "balance.after 1s")
@@ -217,6 +220,7 @@ def test_the_round_of_a_deposed_leader_files_nothing() -> None:
     assert [] == planned(nodes)
 
 
+@pytest.mark.slow
 def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
     """However long that op stands still."""
     nodes = cluster("ops.moves-max 0", shards=3)

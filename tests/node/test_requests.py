@@ -1047,6 +1047,7 @@ def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
     assert reply.result.definite
 
 
+@pytest.mark.slow
 def test_large_reads_through_another_node_all_come_back_without_delay() -> None:
     """What does not fit into one payload between nodes is asked for again at once, gets and scans alike."""
     nodes = Nodes(3, segment_bytes=32 << 20)
@@ -1316,6 +1317,7 @@ def test_request_after_the_shutdown_is_refused() -> None:
     assert isinstance(asked.result, Unavailable)
 
 
+@pytest.mark.slow
 def test_requests_leave_no_cycles_behind() -> None:
     """The garbage collector runs seldom: what only it could take away would pile up."""
     nodes = Nodes(3)

@@ -181,6 +181,7 @@ def test_disk_near_the_threshold_loses_its_leadership_once() -> None:
     assert not home.leads()
 
 
+@pytest.mark.slow
 def test_busy_leader_does_not_blame_its_disk() -> None:
     """The load would follow the leadership, round and round."""
     nodes, home = cluster()
@@ -204,6 +205,7 @@ def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
     nodes.until(nodes.level, "it to catch up")
 
 
+@pytest.mark.slow
 def test_full_memory_refuses_puts_until_there_is_room() -> None:
     """One node hands over; with all of them full, the error says what to do. A little room is not enough."""
     nodes, leader, *_ = three()

@@ -1,5 +1,7 @@
 """A disk that hangs or crawls: leaderships go to a better one, and come back when it has been sound for a while."""
 
+import pytest
+
 from raftcache.errors import OutcomeUnknown
 from raftcache.ids import ShardId
 from raftcache.kv.operations import WriteResult
@@ -63,6 +65,7 @@ def test_leaders_go_home_when_the_disk_has_been_sound_for_a_while() -> None:
     nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
 
 
+@pytest.mark.slow
 def test_nobody_is_given_a_leadership_while_its_disk_is_slow() -> None:
     """0.7 s a sync: the leader leaves, and stays away for as long as it is so."""
     nodes, home = cluster()
@@ -73,6 +76,7 @@ def test_nobody_is_given_a_leadership_while_its_disk_is_slow() -> None:
     assert (False, term) == (home.leads(), nodes.lead().replica().raft.term)
 
 
+@pytest.mark.slow
 def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
     """Nodes that share a disk slow down together: wherever a leadership went, it would be no better."""
     nodes, leader = cluster()

@@ -157,6 +157,7 @@ def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.Monkey
         assert machine_of(node.replica()).unstored_bytes < MEMTABLE_BYTES / 4
 
 
+@pytest.mark.slow
 def test_removed_keys_are_stored_soon() -> None:
     """A scan passes over each that still waits, however much memory is left."""
     nodes = Nodes(1)

@@ -122,6 +122,7 @@ def test_compacted_says_from_where_to_go_on(at: int) -> None:
     assert put_many(nodes, 1, 1) == resumed(nodes[at], stream).keys()
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> None:
     """Little waits for it, it holds nobody up, and it loses nothing."""

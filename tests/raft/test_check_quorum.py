@@ -239,6 +239,7 @@ def test_answers_to_the_deposed_tell_the_newer_term() -> None:
     assert len(sent) == 3
 
 
+@pytest.mark.slow
 def test_bridge_partition_makes_progress() -> None:
     """Only the middle replicas reach a majority: within twenty timeouts one of them leads, and stays in office."""
     for seed in range(3):

@@ -188,6 +188,7 @@ def test_election_timeouts_are_spread_over_the_whole_range(role: Role) -> None:
     assert seen == set(range(ELECTION_TICKS, 2 * ELECTION_TICKS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE], ids=["followers", "candidates"])
 def test_simultaneous_timeouts_are_rare(role: Role) -> None:
     """§5.2: among five replicas, most often exactly one times out first."""

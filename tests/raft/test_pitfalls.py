@@ -739,6 +739,7 @@ print(zlib.crc32("".join(told).encode()), len(told))
 """
 
 
+@pytest.mark.slow
 def test_pitfall_40_same_input_same_run_under_any_hash_seed() -> None:
     """A random schedule delivers the same messages, byte for byte, in two interpreters with different hash seeds."""
     root = str(__import__("pathlib").Path(__file__).parents[2])

@@ -10,6 +10,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 DOCUMENT = ROOT / "docs" / "proof" / "properties.md"
 
@@ -112,6 +114,7 @@ def names_in(path: str) -> frozenset[str]:
     return frozenset(found)
 
 
+@pytest.mark.slow
 def test_every_named_test_exists() -> None:
     """No row promises a test that is not there."""
     named = TEST_NAME.findall(DOCUMENT.read_text())

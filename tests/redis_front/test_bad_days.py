@@ -150,6 +150,7 @@ def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
     assert [b"new", b"new"] == wire.replies(1)[0][::129]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Requests come late, answers never, and leaders are cut off; each reply is the true length."""

@@ -64,6 +64,7 @@ def test_a_hold_that_nobody_ends_runs_out() -> None:
     assert leader.clock.monotonic_ns() >= ends_ns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [b"GET", b"TTL"])
 def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: bytes) -> None:
     """A read-only EXEC reads over several turns, while a costly log entry changes its first and its last key together."""

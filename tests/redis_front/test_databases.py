@@ -86,6 +86,7 @@ def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
     assert 1 == wire.call("DBSIZE")
 
 
+@pytest.mark.slow
 def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
     """Each key that stays comes exactly once. A shard has more keys than one read collects."""
     fronts = Fronts(shards=2)

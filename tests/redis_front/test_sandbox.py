@@ -35,6 +35,7 @@ def wire() -> Wire:
     return Fronts(settings=replace(PATIENT, script_memory_bytes=16 << 20)).connect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "why"),
     [

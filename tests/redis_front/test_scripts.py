@@ -47,6 +47,7 @@ def script(source: str, *keys: str, command: str = "EVAL") -> list[bytes]:
     return [word.encode("latin-1") for word in (command, source, str(len(keys)), *keys, "argument")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:  # noqa: F811 - the fixture
     """Conversions, libraries, the cache and the texts of errors, byte by byte."""

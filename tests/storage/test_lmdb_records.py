@@ -230,6 +230,7 @@ def store(machine: Machine) -> None:
         machine.store_some()
 
 
+@pytest.mark.slow
 def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) -> None:
     """The large records that a checkpoint needs behind the data are not there when the next keys come."""
     records = LmdbRecords(tmp_path, LARGE)

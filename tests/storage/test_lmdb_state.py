@@ -50,6 +50,7 @@ def live_file(home: Home) -> Path:
     return Path(home.directory(1)) / "live" / "data.mdb"
 
 
+@pytest.mark.slow
 def test_flipped_bit_in_the_live_state_is_found_by_its_checkpoint(home: Home) -> None:
     """The copy does not add up, which means that the live state is damaged; rebuilt, it is whole."""
     replica = Replica(home).bootstrap()
@@ -81,6 +82,7 @@ def test_flipped_bits_anywhere_in_the_live_state_never_make_a_wrong_checkpoint(t
     assert 10 in outcomes
 
 
+@pytest.mark.slow
 def test_truncated_file_is_refused_before_it_is_mapped(home: Home) -> None:
     """A state file shorter than its meta page claims is damage, and not a SIGBUS; be it by one byte."""
     replica = Replica(home).bootstrap()

@@ -173,6 +173,7 @@ def test_checkpoint_being_sent_is_kept_until_the_reader_closes(home: Home) -> No
     replica.store.discard_live()
 
 
+@pytest.mark.slow
 def test_checkpoint_holds_exactly_the_flush_it_was_begun_at(home: Home) -> None:
     """The writer goes on while the copy is drawn, and flushes; the checkpoint knows nothing of it."""
     replica = Replica(home).bootstrap()
@@ -203,6 +204,7 @@ def test_second_checkpoint_of_the_same_state_is_a_scrub(home: Home) -> None:
     replica.store.discard_live()
 
 
+@pytest.mark.slow
 def test_snapshot_is_received_verified_and_installed(home: Home) -> None:
     """A replica without a state gets one from another; so does one with an older state."""
     sender = Replica(home, 1).bootstrap()
@@ -281,6 +283,7 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, damage: 
     sender.store.discard_live()
 
 
+@pytest.mark.slow
 def test_own_checkpoint_does_not_prune_a_snapshot_that_was_just_received(home: Home) -> None:
     """Both end at once: whichever is heard of first, the newer one stays."""
     sender = Replica(home, 1).bootstrap()

@@ -53,6 +53,7 @@ def test_a_power_cut_leaves_everything_that_was_synced(seed: int) -> None:
     run_with_crashes(seed, steps=40, crashes=6, power_cut=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_crash_at_each_single_operation_of_a_run_is_survived(seed: int) -> None:
     """The same run is stopped at every one of its disk operations in turn, with random page loss."""

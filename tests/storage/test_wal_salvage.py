@@ -316,6 +316,7 @@ def damage_at_random(machine: Machine, dice: Random) -> None:
         machine.disk.unlink(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.long)])
 def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: range) -> None:
     """The checks of the running log see the damage too, and after the repair only kept files have any."""

@@ -97,6 +97,7 @@ async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on
         await two.beat_until(1, lambda: one.met[TWO][1:] == (500, 7))
 
 
+@pytest.mark.slow
 async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -> None:
     """A clone that is as far as its original has forgotten nothing, and is one too many all the same. It ends itself."""
     settings = replace(FAST, idle_timeout_ms=200, housekeeping_ms=10, ping_interval_ms=20)

@@ -147,6 +147,7 @@ async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
         assert loop.time() - began >= 0.19
 
 
+@pytest.mark.slow
 async def test_a_node_is_reached_by_whichever_of_its_addresses_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its name has another one, which swallows packets: for messages and for snapshots (RFC 8305)."""
     receiver = Receiver()

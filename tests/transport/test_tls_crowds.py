@@ -15,6 +15,7 @@ STRANGERS = 100
 HANDSHAKES_MAX = 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sent", "source"),
     [
