@@ -14,7 +14,7 @@ from benchmarks.measurement import PEER, PLAIN, Measurement
 from benchmarks.plots import COLOURS, MIB, WIDTH
 
 TOP = Path(__file__).resolve().parents[1]
-RUN = TOP / "benchmarks/results/reference-2026-12-25-tallies.json"
+RUN = TOP / "benchmarks/results/reference-2026-12-26-etcd-3.5.json"
 PAGE = TOP / "docs/proof/performance.md"
 CHART = TOP / "docs/images/throughput.svg"
 BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
