@@ -17,8 +17,8 @@ from raftcache.cli.main import main
 from raftcache.node.host import Host
 from raftcache.server.process import NodeProcess
 
-TIMER_SECONDS = 0.005
-"""Turns that are shorter than this are measured together."""
+TIMER_SECONDS = 0.001
+"""Turns that are shorter than this are measured together, until one of them touches records."""
 
 
 class Meter:
@@ -59,8 +59,13 @@ class Meter:
         self._loop.call_later(TIMER_SECONDS, self._end_turn if self._is_open() else self._begin)
 
     def _end_turn(self) -> None:
+        record_bytes = self._before["record_bytes"]
         self._measure()
-        self._loop.call_later(TIMER_SECONDS, self._end_turn)
+        if self._before["record_bytes"] != record_bytes:
+            # The compiled build does several full turns of such work before a timer is due.
+            self._loop.call_soon(self._end_turn)
+        else:
+            self._loop.call_later(TIMER_SECONDS, self._end_turn)
 
     def _write(self) -> None:
         self._measure()
