@@ -151,7 +151,6 @@ def waits_with_an_exception(source: str) -> list[int]:
     return lines
 
 
-@pytest.mark.slow
 def test_nothing_compiled_waits_while_it_handles_an_exception() -> None:
     """mypyc forgets the exception meanwhile: a refused snapshot ended its sender with a segmentation fault."""
     assert {} == {path.name: lines for path in FILES if (lines := waits_with_an_exception(path.read_text()))}
@@ -175,7 +174,6 @@ def reused_exception_names(source: str) -> list[int]:
     return lines
 
 
-@pytest.mark.slow
 def test_no_compiled_function_catches_two_types_under_one_name() -> None:
     """mypyc gives the name one type, so catching the other raises `TypeError`: a handler's bug closed the whole connection."""
     assert {} == {
