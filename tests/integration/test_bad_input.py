@@ -248,19 +248,21 @@ def test_unknown_session_is_refused(kv: kv_pb2_grpc.KvServiceStub) -> None:
 
 
 def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_grpc.KvServiceStub, node: Node) -> None:
-    """The first so many are served; the rest is OVERLOADED, definite, with the setting and its limit in words."""
-    operations = [put(b"flood/%d" % number) for number in range(IN_FLIGHT_MAX + 100)]
+    """The first so many are served; what finds no room is OVERLOADED, definite, with the setting and its limit in words."""
+    operations = [put(b"flood/%d" % number) for number in range(3 * IN_FLIGHT_MAX)]
     for operation in operations:
         # Plain puts are one request for all of them.
         operation.put.return_previous = True
     results = kv.Batch(kv_pb2.BatchRequest(operations=operations), timeout=60).results
     served = [result for result in results if result.WhichOneof("result") == "put"]
     refused_ = [result.error for result in results if result.WhichOneof("result") == "error"]
-    assert (IN_FLIGHT_MAX, 100) == (len(served), len(refused_))
+    # A batch is submitted over several turns of the event loop, so the answers to its first puts may make room for later ones.
+    assert {"put"} == {result.WhichOneof("result") for result in results[:IN_FLIGHT_MAX]}
+    assert 0 < len(refused_) == len(operations) - len(served)
     assert {"OVERLOADED"} == {error.reason for error in refused_}
     assert all(error.definite and error.retryable for error in refused_)
     assert f"limits.in_flight_requests_max is {IN_FLIGHT_MAX}" in refused_[0].message
-    assert 100 == node.metric("raftcache_rpc_overloaded_total")
+    assert len(refused_) == node.metric("raftcache_rpc_overloaded_total")
     assert 0 == node.metric("raftcache_rpc_inflight"), "what was refused holds nothing"
 
 
