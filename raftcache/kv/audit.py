@@ -82,8 +82,8 @@ class Audit:
         index, expiry_ms = self._table.expiries, expiry_of(record)
         if expiry_ms and index.complete:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
-            leased = (namespace, key) in index.leased
-            if not index.of(namespace).has(expiry_ms, key) or leased != bool(lease_of(record)):
+            leased_ms = expiry_ms if lease_of(record) else None
+            if not index.of(namespace).has(expiry_ms, key) or index.leased.get((namespace, key)) != leased_ms:
                 raise damaged(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:

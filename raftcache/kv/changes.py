@@ -26,9 +26,9 @@ from raftcache.kv.layout import data_prefix, decode_record
 from raftcache.kv.results import KeyEntry
 
 DATA_BYTES_MAX: Final = 72 << 20
-"""A list of changes keeps the records that were replaced only up to this size. A step of 64 puts may replace 64 MiB
-with the default limit on values. So only the end of a lease, whose keys may hold 256 MiB, and overwrites of larger
-values can reach it."""
+"""A list of changes keeps the records that were replaced only up to this size. A step ends with the command that
+exceeds its work limit, and a command touches 32 MiB of values at most. So only the end of a lease, whose keys may hold
+256 MiB, can reach it."""
 
 
 class ChangeKind(IntEnum):

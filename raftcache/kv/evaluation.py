@@ -49,9 +49,11 @@ class Evaluation:
         if key in self._stored:
             entry = self._stored[key]
         else:
-            entry = self._stored[key] = self._keys.get(key, self._namespace)
+            entry = self._keys.stored(key, self._namespace)
             if entry is not None:
-                self._count(entry.value)
+                self._count(entry.value)  # An expired value was read too.
+                entry = self._keys.if_alive(entry)
+            self._stored[key] = entry
         lifetime = self._lifetimes.get(key)
         if lifetime is None:
             return entry

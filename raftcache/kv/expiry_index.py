@@ -95,8 +95,8 @@ class ExpiryIndex:
         self._orders: dict[int, ExpiryOrder] = {}
         self._uncovered = [(namespace, data_prefix(namespace)) for namespace in namespaces]
         """What `extend` has still to read: namespaces, each from a record key on."""
-        self.leased: set[tuple[int, bytes]] = set()
-        """Those that have a lease as well, with their namespaces."""
+        self.leased: dict[tuple[int, bytes], int] = {}
+        """The expiries of the keys that have a lease as well, by namespace and key."""
         self.added = 0
         """Keys that got a TTL and had none, since the state was loaded. Removal must keep up with them."""
 
@@ -147,5 +147,5 @@ class ExpiryIndex:
             if entry.expiry_ms:
                 order.add(entry.expiry_ms, entry.key)
                 if entry.lease:
-                    self.leased.add((namespace, entry.key))
+                    self.leased[namespace, entry.key] = entry.expiry_ms
         del self._uncovered[0]

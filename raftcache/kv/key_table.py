@@ -29,7 +29,6 @@ from raftcache.kv.layout import (
     RECORD_BYTES_MIN,
     RECORD_HEAD,
     RECORD_VERSION,
-    SYSTEM_NAMESPACE,
     damaged,
     data_prefix,
     decode_record,
@@ -46,13 +45,15 @@ from raftcache.kv.memtable import Memtable
 from raftcache.kv.meta import Usage
 from raftcache.kv.namespaces import Eviction, Namespaces
 from raftcache.kv.ranking import Ranking
-from raftcache.kv.results import Failure, KeyEntry, PutManyResult
+from raftcache.kv.results import Failure, KeyEntry
 from raftcache.kv.slot_order import IDLE_TICKS_MAX, SlotOrder
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.kv.state_hash import StateHash
 
 RECORD_WORK_BYTES: Final = 1 << 10
 """What looking up or replacing a record counts for in `KeyTable.work_bytes`, beside its size: about a microsecond or two."""
+NO_PAUSE: Final = 1 << 60
+"""A value that `KeyTable.work_bytes` never reaches."""
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
@@ -110,6 +111,8 @@ class KeyTable:
         about a millisecond. It says when to pause between two commands, and decides no state."""
         self.rest: Iterator[None] | None = None
         """Work that the current command has left to the machine, which may pause wherever it yields. Only the end of leases has any."""
+        self._expired_leases: dict[int, None] = {}
+        """The expired leases whose keys the current command has overwritten."""
         self.audited_to = b""
         self.audited_sum = 0
         """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
@@ -156,11 +159,16 @@ class KeyTable:
             return None
         if entry.expiry_ms:
             entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
-            if entry.ttl_ms <= 0:
-                if entry.expiry_ms > self.clock_ms:
-                    self.hid_early = True
+            if self.has_passed(entry.expiry_ms):
                 return None
         return entry
+
+    def has_passed(self, expiry_ms: int) -> bool:
+        """Returns whether a key with this expiry, in shard time, is expired for the current read or command."""
+        passed = expiry_ms <= self.clock_ms + self.ahead_ms
+        if passed and expiry_ms > self.clock_ms:
+            self.hid_early = True
+        return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
         """Whether the key is expired and not removed yet. Raises: as `get`."""
@@ -259,28 +267,11 @@ class KeyTable:
     # --- Writing ------------------------------------------------------------------------------------------------------
 
     def put(
-        self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot] | None = None
-    ) -> list[int]:
-        """`write` for plain puts with one fixed TTL."""
+        self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot], pause_at: int
+    ) -> int:
+        """Writes plain puts with one fixed TTL, each at a revision of its own. Returns how many it wrote; see `write`."""
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
-        return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes)
-
-    def put_what_fits(self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int) -> PutManyResult:
-        """`put` for those that their namespace takes, each as if it were sent alone."""
-        if self.takes_all(keys, values, namespace):
-            refused = self.put(keys, values, ttl_ms, namespace)
-            return PutManyResult(self.revision, len(keys), tuple(refused))
-        refused = []
-        failure = absence = self.namespaces.absence(namespace)
-        for position, key in enumerate(keys):
-            refusal = absence or self.over_quota({key: values[position]}, namespace)
-            if refusal is not None or self.put([key], [values[position]], ttl_ms, namespace):
-                refused.append(position)
-                failure = failure or refusal
-        # A result has one reason. `WrongShard` is right for all: each put is sent again, and learns its own.
-        if not all(self.owned[slot_of(keys[position])] for position in refused):
-            failure = None
-        return PutManyResult(self.revision, len(keys), tuple(refused), failure)
+        return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
 
     def write(
         self,
@@ -291,17 +282,18 @@ class KeyTable:
         lifetimes: list[Lifetime],
         together: bool = False,
         slots: list[Slot] | None = None,
-    ) -> list[int]:
-        """Write `values` under `keys`, in order; None deletes the key, which must be there.
+        pause_at: int = NO_PAUSE,
+    ) -> int:
+        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes the key, which must be there.
 
-        Each write has a revision of its own, or all have one `together`. `slots` are those of the keys, if they are known. Returns the
-        positions of keys in slots that the shard does not own; they are not written. Raises: as `get`.
+        The writes have one revision `together`, or else one each. In the latter case it stops after the write that takes
+        `work_bytes` to `pause_at` or leaves a `rest`. `slots` are those of the keys, if they are known. The shard must own them.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
-        owned = _ALL_SLOTS if namespace == SYSTEM_NAMESPACE else self.owned
         lifetime, flags, after_head = FOREVER, 0, b""
         revision: int = self.revision + 1
-        refused: list[int] = []
         record_keys = [prefix + key for key in keys]
         if slots is None:
             slots = [slot_of(key) for key in keys]
@@ -310,9 +302,6 @@ class KeyTable:
             self.hashes.prefetch(slots)
         for position, key in enumerate(keys):
             slot = slots[position]
-            if not owned[slot]:
-                refused.append(position)
-                continue
             self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
             record_key, value = record_keys[position], values[position]
             old = self._verified(record_key)
@@ -336,20 +325,29 @@ class KeyTable:
                     record = seal(record_key, body)
                 self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
             if not together:
+                if self.work_bytes >= pause_at or self.rest is not None:
+                    return position + 1
                 revision += 1
-        return refused
+        return len(keys)
 
     def _ends_first(self, key: bytes, namespace: int, record: bytes) -> bool:
-        """Removes a key that is about to be overwritten, if it is expired; whether it was. An expired lease goes as a whole."""
+        """Removes a key that is about to be overwritten if it is expired, and returns whether it was.
+
+        The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `rest`.
+        """
         lease = lease_of(record)
         if lease and not leases.lives(self, lease):
-            for _ in leases.end(self, lease, ChangeKind.EXPIRED):
-                pass
-        elif 0 < expiry_of(record) <= self.clock_ms:
-            self.discard(key, namespace, ChangeKind.EXPIRED)
-        else:
+            self._expired_leases[lease] = None
+            self.rest = self._end_expired_leases()
+        elif not 0 < expiry_of(record) <= self.clock_ms:
             return False
+        self.discard(key, namespace, ChangeKind.EXPIRED)
         return True
+
+    def _end_expired_leases(self) -> Iterator[None]:
+        for lease in self._expired_leases:
+            yield from leases.end(self, lease, ChangeKind.EXPIRED)
+        self._expired_leases.clear()
 
     def next_revision(self) -> None:
         """Begins a revision, for `note` and `discard`."""
@@ -449,9 +447,9 @@ class KeyTable:
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
         if new_expiry_ms and new_lease:
-            self.expiries.leased.add((namespace, key))
+            self.expiries.leased[namespace, key] = new_expiry_ms
         elif old_expiry_ms and self.expiries.leased:
-            self.expiries.leased.discard((namespace, key))
+            self.expiries.leased.pop((namespace, key), None)
         if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
             if new is None or new_lease:
                 ranking.discard(key)

@@ -47,7 +47,7 @@ from raftcache.kv.changes import Changes, Subscriber
 from raftcache.kv.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.kv.evaluation import Evaluation
 from raftcache.kv.expiry_index import ExpiryIndex
-from raftcache.kv.key_table import RECORD_WORK_BYTES, KeyTable
+from raftcache.kv.key_table import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
 from raftcache.kv.layout import (
     DATA_PREFIX_BYTES,
     FIRST_NAMED,
@@ -113,10 +113,9 @@ STORE_PAGES = 6
 STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
 PUTS_AT_ONCE: Final = 64
-"""Puts that are applied together without a pause. Each may replace a value of a MiB, which has to be read and verified."""
+"""Puts for which the quota is checked, and whose records are prefetched, together."""
 COMMAND_STEP_BYTES: Final = 4 << 20
 """A command that can be interrupted, which is the end of leases, does at least so much work before each pause."""
-NO_PAUSE: Final = 1 << 60
 
 
 @dataclass(slots=True, frozen=True)
@@ -397,16 +396,18 @@ class Machine:
             operation, stamp = command.operation, command.stamp
             if stamp is not None:
                 results.append(self._execute_once(command, stamp, index, position))
-            elif type(operation) is PutMany and len(operation.keys) > PUTS_AT_ONCE:
+            elif type(operation) is PutMany:
                 yield from self._apply_puts(operation, results)
             else:
                 results.append(self._execute(command, index, position))
             if keys.rest is not None:
-                yield from self._finish_command(keys.rest, results[-1])
+                yield from self._finish_command(keys.rest)
+                if type(result := results[-1]) is WriteResult:
+                    result.revision = keys.revision  # Each lease that expires takes a revision.
             position += 1
 
-    def _finish_command(self, rest: Iterator[None], result: Result) -> Iterator[None]:
-        """Does the work that a command has left in `KeyTable.rest`, and puts the revision that it reaches into the command's result."""
+    def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
+        """Does the work that a command has left in `KeyTable.rest`, and yields whenever the work limit is reached."""
         keys = self._keys
         begun_bytes = keys.work_bytes
         for _ in rest:
@@ -414,8 +415,6 @@ class Machine:
                 yield
                 begun_bytes = keys.work_bytes
         keys.rest = None
-        assert isinstance(result, WriteResult), f"a command that left work has the result {result}"
-        result.revision = keys.revision
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command of a session, or returns the result that its first attempt had."""
@@ -429,25 +428,53 @@ class Machine:
         return result
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
-        """Applies a long `PutMany` in parts, with pauses between them, and appends its one result."""
-        table, keys = self._keys, puts.keys
+        """Applies each put of a `PutMany` as if it were sent alone, and appends their one result to `results`.
+
+        It yields whenever the work limit is reached.
+        """
+        table, keys, values, namespace = self._keys, puts.keys, puts.values, puts.namespace
         try:
             puts.check(CEILINGS, internal=True)
         except InvalidRequest as refusal:
             results.append(Failure(refusal.reason, refusal.message))
             return
+        slots, owned = [slot_of(key) for key in keys], table.owned
         refused: list[int] = []
-        failure: Failure | None = None
+        failure = absence = self.namespaces.absence(namespace)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
-            if table.work_bytes >= self._pause_at:
-                yield
-            hi = lo + PUTS_AT_ONCE
-            part = table.put_what_fits(keys[lo:hi], puts.values[lo:hi], puts.ttl_ms, puts.namespace)
-            if part.refused:
-                # As in `put_what_fits`: the first reason counts, but none if a slot is not owned.
-                failure = part.failure if not refused or part.failure is None else failure
-                refused += [lo + position for position in part.refused]
+            hi = min(lo + PUTS_AT_ONCE, len(keys))
+            if table.takes_all(keys[lo:hi], values[lo:hi], namespace) and all(owned[slot] for slot in slots[lo:hi]):
+                yield from self._put_all(puts, slots, lo, hi)
+                continue
+            for at in range(lo, hi):
+                if at and table.work_bytes >= self._pause_at:
+                    yield
+                over_quota = absence or table.over_quota({keys[at]: values[at]}, namespace)
+                if over_quota is None and owned[slots[at]]:
+                    yield from self._put_all(puts, slots, at, at + 1)
+                else:
+                    refused.append(at)
+                    failure = failure or over_quota
+        # A result has one reason. `WrongShard` is right for all: each put is sent again, and learns its own.
+        if not all(owned[slots[at]] for at in refused):
+            failure = None
         results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
+
+    def _put_all(self, puts: PutMany | PutRun, slots: list[Slot], lo: int, hi: int) -> Iterator[None]:
+        """Writes the puts at the positions `[lo, hi)`, which nothing can refuse, and yields whenever the work limit is reached.
+
+        A small put may replace a large value, which has to be read and verified. So any put may be the last of a step.
+        """
+        table = self._keys
+        while lo < hi:
+            if lo and table.work_bytes >= self._pause_at:
+                yield
+            end = min(lo + PUTS_AT_ONCE, hi)
+            lo += table.put(
+                puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self._pause_at
+            )
+            if table.rest is not None:
+                yield from self._finish_command(table.rest)
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
         """Applies a `PutRun` (consecutive puts of one session), and yields whenever the work limit is reached.
@@ -463,12 +490,7 @@ class Machine:
             results.extend(singles)
             return
         revision = table.revision
-        for lo in range(0, count, PUTS_AT_ONCE):
-            if lo and table.work_bytes >= self._pause_at:
-                yield
-            hi = lo + PUTS_AT_ONCE
-            refused = table.put(keys[lo:hi], run.values[lo:hi], run.ttl_ms, run.namespace, slots[lo:hi])
-            assert not refused, f"puts {refused[:5]} of a run at index {index} were refused after a look at their slots"
+        yield from self._put_all(run, slots, 0, count)
         self._sessions.keep_run(session, run.stamp.sequence, revision, count)
         results.append(PutManyResult(table.revision, count))
 
@@ -719,8 +741,10 @@ class Machine:
                 return _misrouted(key, command.slot)
             names, values = [key], [operation.value]
             if keys.takes_all(names, values, operation.namespace):
-                refused = keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot])
-                return self._wrong_shard(command.slot) if refused else WriteResult(keys.revision)
+                if not keys.owned[command.slot]:
+                    return self._wrong_shard(command.slot)
+                keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
+                return WriteResult(keys.revision)
         try:
             slot = operation.check(CEILINGS, internal=True)
             if slot != SHARD_WIDE:
@@ -737,7 +761,11 @@ class Machine:
             return Failure(refusal.reason, refusal.message)
         match operation:
             case PutMany():
-                return keys.put_what_fits(operation.keys, operation.values, operation.ttl_ms, operation.namespace)
+                # All its puts share one sequence number, so it cannot pause. Leaders propose a `PutRun` instead.
+                results: list[Result] = []
+                for _ in self._apply_puts(operation, results):
+                    pass
+                return results[0]
             case DeleteMany():
                 return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
             case Restore():

@@ -96,7 +96,7 @@ def test_damage_is_found(damage: str, finding: str) -> None:
         "older version": lambda: records.put(STORED, older),
         "not indexed": lambda: index.discard(expiry_of(older), KEY),
         "indexed twice": lambda: index.add(1, KEY),
-        "leased": lambda: shard.machine.expiries.leased.add((0, KEY)),
+        "leased": lambda: shard.machine.expiries.leased.update({(0, KEY): expiry_of(older)}),
         "separator": lambda: setattr(records, "get", lambda _: None),
         "count": lambda: setattr(shard.machine.table.usage[0], "keys", 1),
     }

@@ -215,7 +215,7 @@ def test_the_keys_of_a_lease_vanish_at_one_revision(how: str) -> None:
     shard.sweep()
     kind = ChangeKind.DELETED if how == "revoked" else ChangeKind.EXPIRED
     gone = [(each.key, each.kind, each.revision) for each in seen if not each.namespace and each.new is None]
-    assert [(key, kind, revision) for key in KEYS] == gone
+    assert [(key, kind, revision) for key in KEYS] == sorted(gone)
 
 
 def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:

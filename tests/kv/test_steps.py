@@ -7,7 +7,7 @@ import pytest
 from raftcache.errors import BatchTooLarge
 from raftcache.ids import Index, Revision, Slot
 from raftcache.kv import changes, evaluation, key_table, scan
-from raftcache.kv.changes import Changes
+from raftcache.kv.changes import ChangeKind, Changes
 from raftcache.kv.codec import PutRun, encode_batch
 from raftcache.kv.leases import LEASES, key_of
 from raftcache.kv.lifetime import TtlKind
@@ -18,6 +18,7 @@ from raftcache.kv.operations import (
     Delete,
     Expire,
     Get,
+    GetLease,
     GrantLease,
     Operation,
     Put,
@@ -73,6 +74,73 @@ def test_entry_that_pauses_everywhere_equals_one_that_does_not() -> None:
     assert outcomes[0] == outcomes[1]
 
 
+def in_steps(shard: Shard, command: Command | PutRun, *, at_ms: int = 0) -> tuple[list[Result], int]:
+    """Applies an entry with a pause wherever one is possible. Returns its results, and the work of its longest step in bytes."""
+    machine, table = shard.machine, shard.machine.table
+    data, before_bytes = encode_batch([command], proposed_ms=at_ms), table.work_bytes
+    results = machine.apply(Index(machine.applied_index + 1), TERM, data, 1)
+    longest_bytes = table.work_bytes - before_bytes
+    while machine.mid_entry:
+        before_bytes = table.work_bytes
+        results += machine.resume(1)
+        longest_bytes = max(longest_bytes, table.work_bytes - before_bytes)
+    return results, longest_bytes
+
+
+@pytest.mark.parametrize("numbered", [False, True], ids=["plain", "under a session"])
+def test_small_puts_over_large_values_pause_after_each(numbered: bool) -> None:
+    """A step is bounded by the values that its puts replace, however small the puts are."""
+    shard, values = filled(), [b"v"] * len(KEYS)
+    run = PutRun(KEYS, values, [], SessionStamp(shard.open(), 1, 1), True)
+    shard.machine.flush()
+    results, longest_bytes = in_steps(shard, run if numbered else Command(PutMany(KEYS, values), SHARD_WIDE))
+    assert [PutManyResult(Revision(2 * len(KEYS)), len(KEYS))] == results
+    assert longest_bytes < 2 * len(VALUE)
+    shard.assert_verified()
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        Command(Put(KEYS[3], b"new"), slot_of(KEYS[3])),
+        Command(PutMany([KEYS[3], KEYS[4]], [b"new"] * 2), SHARD_WIDE),
+        Command(Transaction(then=(Put(KEYS[3], b"new"), Put(KEYS[4], b"new"))), slot_of(KEYS[3])),
+    ],
+    ids=["put", "many puts", "transaction"],
+)
+def test_write_to_a_key_of_an_expired_lease_ends_the_lease_in_steps(write: Command) -> None:
+    """All keys of the lease expire at the revision of the first write, and no step reads all their values."""
+    value, keys, shard, told = bytes(1 << 20), KEYS[:16], Shard(), Changes()
+    granted = shard.one(GrantLease(keys[0], 1_000))
+    assert isinstance(granted, LeaseResult)
+    shard.run(*[Put(key, value, lease=granted.lease) for key in keys])
+    shard.machine.flush()
+    shard.machine.subscribe(lambda _, step: told.extend(step))
+    revision = shard.machine.revision + 1
+    _, longest_bytes = in_steps(shard, write, at_ms=2_000)
+    assert longest_bytes < 12 * len(value)
+    expired = [(each.key, each.revision) for each in told if each.kind is ChangeKind.EXPIRED and each.key in keys]
+    assert [(key, revision) for key in keys] == sorted(expired)
+    assert [b"new"] * len(write.operation.accesses()) == [
+        entry.value for entry in shard.scan(Scan(b"", None, 99)).entries
+    ]
+    assert len(write.operation.accesses()) == shard.machine.record_count
+    shard.assert_verified()
+
+
+def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:
+    """That also holds for keys with a TTL of their own, which are left out once it has passed."""
+    shard = Shard()
+    granted = shard.one(GrantLease(KEYS[0], 1_000))
+    assert isinstance(granted, LeaseResult)
+    shard.run(*[Put(key, VALUE, lease=granted.lease, ttl_ms=100 + place) for place, key in enumerate(KEYS)])
+    before_bytes = shard.machine.table.work_bytes
+    listed = shard.machine.read(GetLease(granted.lease), slot_of(KEYS[0]), now_ms=109)
+    assert isinstance(listed, LeaseResult)
+    assert (KEYS[10:], True) == (list(listed.keys), shard.machine.hid_early)
+    assert shard.machine.table.work_bytes - before_bytes < len(VALUE)
+
+
 def test_long_put_many_names_the_refused_puts_by_their_place_in_the_whole() -> None:
     """The gateway sends exactly these puts again, and acknowledges all others."""
     slot = slot_of(KEYS[0])
@@ -89,6 +157,15 @@ def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.Mon
     assert BatchTooLarge.reason == shard.refused(Transaction(then=tuple(Delete(key) for key in KEYS[:11]))).reason
     shard.one(Transaction(then=tuple(Delete(key) for key in KEYS[:10])))
     assert len(KEYS) - 10 == shard.machine.record_count
+
+
+@pytest.mark.interpreted
+def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until the leader has removed them, they are read and verified like any other."""
+    monkeypatch.setattr(evaluation, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
+    shard = filled(lambda key: Put(key, VALUE, ttl_ms=5))
+    (refusal,) = shard.run(Transaction(then=tuple(Put(key, b"") for key in KEYS[:11])), at_ms=10)
+    assert BatchTooLarge.reason == getattr(refusal, "reason", None)
 
 
 @pytest.mark.interpreted

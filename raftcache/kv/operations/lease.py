@@ -241,9 +241,14 @@ class ObserveLock(LeaseOperation):
 
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
-    """Of a key whose lease lives. Its value is read only if it may have a TTL of its own."""
-    index = table.expiries
-    return (not index.complete or (namespace, key) in index.leased) and table.is_expired(key, namespace)
+    """Returns whether a key of a living lease has run out of its own TTL.
+
+    The key's record is read only while the expiry index is still being built, after a restart.
+    """
+    expiry_ms = table.expiries.leased.get((namespace, key))
+    if expiry_ms is not None:
+        return table.has_passed(expiry_ms)
+    return not table.expiries.complete and table.is_expired(key, namespace)
 
 
 def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
