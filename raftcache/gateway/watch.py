@@ -3,13 +3,16 @@
 Rules of this file:
 - while `UNTAKEN_BYTES_MAX` wait for the transport, the stream is not read and its watchers get no events;
 - a watcher that is refused or ended gets its error as a response, and the stream lives on;
+- a revision with many large values is encoded and sent in fragments, within the gateway's time budget. Later responses wait behind it;
 - events are encoded once for all watchers that share them: two protobuf messages, one behind the other, are one message.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from raftcache.edge.handlers import Call, StreamSink, stopping
@@ -67,6 +70,10 @@ class WatchStream:
         self._untaken: deque[int] = deque()
         """Bytes of each response that the transport has not taken, in order."""
         self._untaken_bytes = 0
+        self._unsent: deque[Iterator[bytes]] = deque()
+        """Responses that wait for a later turn of the event loop, in order. Each is encoded when it is asked for."""
+        self._then: Callable[[], None] | None = None
+        """Ends the stream once those are sent."""
         self._full = False
         """From `UNTAKEN_BYTES_MAX` until half of it is taken."""
         self._half_closed = False
@@ -88,7 +95,7 @@ class WatchStream:
         """Takes requests."""
         try:
             for data in messages:
-                if not self._over:
+                if not (self._over or self._then):
                     self._take(parse(watch_pb2.WatchRequest.FromString, data))
         except InvalidRequest as error:
             self._finish(error)
@@ -103,7 +110,7 @@ class WatchStream:
         """The transport has taken responses."""
         for _ in range(count):
             self._untaken_bytes -= self._untaken.popleft()
-        if self._full and self._untaken_bytes <= UNTAKEN_BYTES_MAX // 2 and not self._over:
+        if self._full and self._untaken_bytes <= UNTAKEN_BYTES_MAX // 2 and not (self._over or self._unsent):
             self._full = False
             if paused := [watcher for watcher in self._open.values() if watcher.paused]:
                 self._watches().for_each(paused, self._watches().resume)
@@ -119,18 +126,43 @@ class WatchStream:
     def cancel(self) -> None:
         """The client is gone."""
         self._over = True
+        self._unsent.clear()
         watchers, self._open = list(self._open.values()), {}
         if watchers:
             self._watches().for_each(watchers, self._watches().end)
 
-    def send(self, response: watch_pb2.WatchResponse, events: bytes = b"") -> None:
-        """Queues one response."""
+    def send(self, response: watch_pb2.WatchResponse) -> None:
+        """Sends one response, behind those that wait."""
+        self.send_all(iter([response.SerializeToString()]))
+
+    def send_all(self, responses: Iterator[bytes]) -> None:
+        """Sends serialised responses, behind those that wait. After a large one, the next may wait for a later turn."""
         if not self._over:
-            data = response.SerializeToString() + events
+            self._unsent.append(responses)
+            if len(self._unsent) == 1:
+                self._send_unsent()
+
+    def _send_unsent(self) -> None:
+        budget = self._gateway.budget
+        while self._unsent:
+            data = next(self._unsent[0], None)
+            if data is None:
+                self._unsent.popleft()
+                continue
             self._untaken.append(len(data))
             self._untaken_bytes += len(data)
             self._full = self._full or self._untaken_bytes >= UNTAKEN_BYTES_MAX
             self._sink.send([data])
+            if len(data) >= UNTAKEN_BYTES_MAX and budget.spent():
+                budget.defer(self._resume_sending)
+                return
+
+    def _resume_sending(self) -> None:
+        self._send_unsent()
+        if not self._unsent:
+            if self._then is not None:
+                self._then()
+            self.sent(0)
 
     def forget(self, watch_id: int) -> None:
         """The watcher has had its last response."""
@@ -172,7 +204,9 @@ class WatchStream:
             sink.ended(error, "")
 
     def _finish(self, error: RaftCacheError | None) -> None:
-        if not self._over:
+        if self._unsent:
+            self._then = self._then or partial(self._finish, error)
+        elif not self._over:
             self.cancel()
             self._sink.finish(None if error is None else refusal_of(error))
 
@@ -192,11 +226,18 @@ class _Responses:
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position, created=True))
 
     def changed(self, events: Events, position: str) -> None:
-        if events.encoded is None:
-            events.encoded = _fragments_of(events, self._previous)
-        for fragment in events.encoded[:-1]:
-            self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, fragment=True), fragment)
-        self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position), events.encoded[-1])
+        self._stream.send_all(self._responses_for(events, position))
+
+    def _responses_for(self, events: Events, position: str) -> Iterator[bytes]:
+        """Yields the serialised responses that carry `events`. Only the last one has the position."""
+        for number in itertools.count():
+            if number == len(events.encoded):
+                _encode_fragment(events, self._previous)
+            if number == len(events.encoded) - 1 and events.encoded_changes == len(events.changes):
+                break
+            head = watch_pb2.WatchResponse(watch_id=self._id, fragment=True)
+            yield head.SerializeToString() + events.encoded[number]
+        yield watch_pb2.WatchResponse(watch_id=self._id, position=position).SerializeToString() + events.encoded[-1]
 
     def progressed(self, position: str) -> None:
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position))
@@ -227,18 +268,17 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> Selection:
     return Selection(lo, hi or None, namespace=namespace, kinds=kinds, previous=create.previous)
 
 
-def _fragments_of(events: Events, previous: bool) -> list[bytes]:
-    """What the responses to all their watchers have in common."""
-    responses, size = [watch_pb2.WatchResponse(shard=events.shard)], 0
-    for change in events.changes:
-        if size >= FRAGMENT_BYTES:
-            responses.append(watch_pb2.WatchResponse(shard=events.shard))
-            size = 0
-        event = responses[-1].events.add(kind=_EVENT_KINDS[change.kind], key=change.key, revision=change.revision)
+def _encode_fragment(events: Events, previous: bool) -> None:
+    """Appends the next `FRAGMENT_BYTES` of the events to `events.encoded`, as the part of a response that all watchers share."""
+    response, size = watch_pb2.WatchResponse(shard=events.shard), 0
+    while size < FRAGMENT_BYTES and events.encoded_changes < len(events.changes):
+        change = events.changes[events.encoded_changes]
+        events.encoded_changes += 1
+        event = response.events.add(kind=_EVENT_KINDS[change.kind], key=change.key, revision=change.revision)
         after, before = change.after(), change.before() if previous else None
         if after is not None:
             fill_entry(event.entry, after)
         if before is not None:
             fill_entry(event.previous, before)
         size += event.ByteSize()
-    return [response.SerializeToString() for response in responses]
+    events.encoded.append(response.SerializeToString())

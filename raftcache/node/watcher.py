@@ -8,7 +8,7 @@ one list of events, which is encoded once.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from raftcache.errors import RaftCacheError
@@ -62,8 +62,10 @@ class Events:
 
     shard: ShardId
     changes: list[Change]
-    encoded: list[bytes] | None = None
-    """Left here by the first sink for the others."""
+    encoded: list[bytes] = field(default_factory=list)
+    """Fragments that a sink has encoded, and left here for the others."""
+    encoded_changes: int = 0
+    """How many of `changes` those fragments hold."""
 
 
 class WatchSink(Protocol):

@@ -23,6 +23,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.config.settings import Limits
 from raftcache.gateway import admin_service
 from raftcache.gateway.parsing import FIELDS_MAX
+from raftcache.kv.changes import DATA_BYTES_MAX
 from raftcache.kv.leases import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.kv.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.server.admin_http import CONNECTIONS_MAX, HEAD_BYTES_MAX
@@ -319,10 +320,15 @@ def _transaction(caller: Caller) -> Iterator[Load]:
         yield caller.load(name, method, [encoded(method, then=then)], expected)
 
 
-def _revoke_lease(caller: Caller) -> Iterator[Load]:
-    lease = caller.call("KvService/GrantLease", key=b"{leased}", ttl_ms=600_000).lease
-    for number in range(caller.sizes.large_keys):
+def _lease_of_large_values(caller: Caller, keys: int) -> int:
+    lease: int = caller.call("KvService/GrantLease", key=b"{leased}", ttl_ms=600_000).lease
+    for number in range(keys):
         caller.call("KvService/Put", key=b"{leased}%d" % number, value=LARGE_VALUE, lease=lease, ttl_ms=600_000)
+    return lease
+
+
+def _revoke_lease(caller: Caller) -> Iterator[Load]:
+    lease = _lease_of_large_values(caller, caller.sizes.large_keys)
     yield caller.load("a lease of large values", "KvService/GetLease", [encoded("KvService/GetLease", lease=lease)] * 3)
     yield caller.repeated("a lease of large values", "KvService/RevokeLease", lease=lease)
 
@@ -374,6 +380,16 @@ def _watch(caller: Caller) -> Iterator[Load]:
     yield Load(f"{method}: most watchers on one stream", partial(watch, 1, sizes.watchers, puts[:1]))
     yield Load(f"{method}: many watchers of many events", partial(watch, 10, sizes.calls // 10, puts))
     yield Load(f"{method}: many streams of large events", partial(watch, sizes.calls // 5, 1, appends), expected="")
+
+    def watch_revoke(lease: int) -> Counter[str]:
+        call = caller.stream(method, [encoded(method, create={"previous": True})])
+        assert watch_pb2.WatchResponse.FromString(next(call)).created
+        caller.call("KvService/RevokeLease", lease=lease)
+        return read(call, leased // 2)
+
+    # The largest revision whose previous values a node keeps. Two events go into each fragment.
+    leased = min(sizes.large_keys, DATA_BYTES_MAX // LIMITS.value_bytes_max - 12)
+    yield Load(f"{method}: the largest revision", partial(watch_revoke, _lease_of_large_values(caller, leased)))
 
 
 def _of_this_node(method: str, fields: Callable[[int], dict[str, Any]], caller: Caller) -> Iterator[Load]:

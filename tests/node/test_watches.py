@@ -15,6 +15,7 @@ from raftcache.node import watches
 from raftcache.node.api import Request
 from raftcache.node.history import PAGE_BYTES
 from raftcache.node.history_exchange import WATCHED_TICKS
+from raftcache.time_budget import SharedBudget
 from raftcache.v1.watch_pb2 import WatchCreate
 from tests.node.nodes import SHARD, TIMEOUT_NS, Asked, Node, Nodes, change, join
 from tests.node.watching import GATEWAY, Stream
@@ -149,12 +150,48 @@ def test_a_large_revision_travels_in_pieces() -> None:
     assert nodes.answer_bytes_max < 1 << 20
 
 
+def test_a_large_revision_is_sent_over_several_turns_and_before_what_follows() -> None:
+    """With the time budget spent, each turn sends one fragment. The end of the watcher and of the stream wait behind them."""
+    nodes, later = Nodes(1, segment_bytes=16 << 20), []
+    node = nodes.lead()
+    budget = SharedBudget(node.clock, later.append, budget_ns=0)
+    budget.spent()
+    stream = Stream(node, replace(GATEWAY, budget=budget)).watch()
+    transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(5)))
+    request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
+    node.engine.submit([request], Asked(request))
+    assert [2] == [len(each.events) for each in stream.read()[1:]]
+    stream.ask(cancel=True)
+    stream.handler.half_close()
+    assert [] == stream.finished
+    while later:
+        later.pop(0)()
+    told = [(len(each.events), each.fragment, each.ended) for each in stream.read()[1:]]
+    assert [(2, True, False), (2, True, False), (1, False, False), (0, False, True)] == told
+    assert [None] == stream.finished
+
+
+def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
+    """The client has read everything before the last turn, so no further report of the transport would resume the watcher."""
+    nodes, later = Nodes(1, segment_bytes=16 << 20), []
+    node = nodes.lead()
+    budget = SharedBudget(node.clock, later.append, budget_ns=0)
+    budget.spent()
+    stream = Stream(node, replace(GATEWAY, budget=budget)).watch()
+    nodes.put(node, b"large", bytes(600_000))
+    nodes.put(node, b"next")
+    assert [b"large"] == stream.keys()
+    while later:
+        later.pop(0)()
+    assert [b"large", b"next"] == stream.keys()
+
+
 @pytest.mark.interpreted
 def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests are served in between."""
     nodes = Nodes(1)
-    node, encoded, encode = nodes.lead(), [], gateway_watch._fragments_of
-    monkeypatch.setattr(gateway_watch, "_fragments_of", lambda *given: encoded.append(1) or encode(*given))
+    node, encoded, encode = nodes.lead(), [], gateway_watch._encode_fragment
+    monkeypatch.setattr(gateway_watch, "_encode_fragment", lambda *given: encoded.append(1) or encode(*given))
     streams = [watching(node, key=b"hot") for _ in range(100)]
     nodes.put(node, b"hot", run=False)
     served = set()
