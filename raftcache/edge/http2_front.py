@@ -23,6 +23,7 @@ from raftcache.edge.http2_calls import StreamCall, UnaryCall
 from raftcache.edge.http2_connection import Http2Connection
 from raftcache.time_budget import SharedBudget
 from raftcache.wire import grpc_wire
+from raftcache.wire.http2_sending import OUT_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -140,7 +141,12 @@ class Http2Front:
                 connection.refuse_call(stream, answer)
                 code = grpc_wire.STATUS_NAMES[answer.code]
             else:
-                connection.http2.sender.respond(stream, grpc_wire.OK_RESPONSE, grpc_wire.framed(answer))
+                sender = connection.http2.sender
+                if len(answer) < OUT_BYTES_MAX:
+                    sender.respond(stream, grpc_wire.OK_RESPONSE, grpc_wire.framed(answer))
+                else:
+                    # Copying a large answer behind its prefix would take a millisecond for each MiB.
+                    sender.respond_in_chunks(stream, grpc_wire.OK_RESPONSE, [grpc_wire.prefix_of(answer), answer])
                 code = "OK"
             on_ended(call.route.name, code, now_ns - call.begun_ns)
         for connection in connections:

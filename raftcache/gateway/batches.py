@@ -19,7 +19,8 @@ from raftcache.gateway.errors import fill_detail
 from raftcache.gateway.gateway import Gateway, too_much_unfinished
 from raftcache.gateway.order import SlotOrder
 from raftcache.gateway.parsing import SentOperation, parse
-from raftcache.gateway.replies import fitted, left_out
+from raftcache.gateway.replies import SERIALISED_AT_ONCE_BYTES, fitted, left_out
+from raftcache.gateway.routes import Hints
 from raftcache.gateway.translation import decode, fill_result, translation_of
 from raftcache.ids import Slot
 from raftcache.kv.operations import Operation, value_bytes
@@ -34,7 +35,7 @@ number."""
 class Batch:
     """One batch in flight."""
 
-    __slots__ = ("bytes", "operations", "remaining", "reply_bytes", "reply_bytes_max", "response")
+    __slots__ = ("bytes", "operations", "remaining", "reply_bytes", "reply_bytes_max", "response", "serialised")
 
     def __init__(
         self,
@@ -45,6 +46,8 @@ class Batch:
     ) -> None:
         self.response = response
         """Filled as results come; complete when `remaining` is 0."""
+        self.serialised: dict[int, bytes] = {}
+        """Results that are serialised already, by position; `response` has only a placeholder for them."""
         self.operations = operations
         """How many it has."""
         self.remaining = 0
@@ -56,13 +59,21 @@ class Batch:
         self.reply_bytes_max = reply_bytes_max
         """The largest answer that the caller receives."""
 
+    def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: Hints) -> None:
+        """Serialises the result at `position` now, so that a large answer is not serialised in one turn of the event loop."""
+        alone = type(self.response)()
+        fill_result(alone.results.add(), operation, reply, hints)
+        self.serialised[position] = alone.SerializeToString()
+        if alone.results[0].HasField("get"):
+            self.response.results[position].get.SetInParent()  # `fitted` tells reads from writes by it.
+
     def encoded(self) -> bytes:
-        """The complete answer."""
-        return fitted(self.response, self.reply_bytes_max)
+        """Returns the complete, serialised answer."""
+        return fitted(self.response, self.serialised, self.reply_bytes_max)
 
 
-_Token = tuple[Batch, kv_pb2.OperationResult, Operation, Slot, int]
-"""What a request carries to its reply: its batch, the message for its result, its operation and slot, and the bytes
+_Token = tuple[Batch, int, kv_pb2.OperationResult, Operation, Slot, int]
+"""What a request carries to its reply: its batch, the position and message of its result, its operation and slot, and the bytes
 that it is counted with."""
 
 
@@ -144,6 +155,7 @@ class BatchRunner:
         if not unread.operations:
             self._unread.popleft()
             unfinished.request_bytes -= batch.bytes
+        position = batch.operations - len(unread.operations) - 1
         result = batch.response.results.add()
         try:
             if unfinished.request_bytes > 2 * bytes_max:
@@ -160,7 +172,7 @@ class BatchRunner:
         request_bytes = request.operation.request_bytes()
         self._request_bytes += request_bytes
         unfinished.request_bytes += request_bytes
-        token: _Token = (batch, result, request.operation, request.slot, request_bytes)
+        token: _Token = (batch, position, result, request.operation, request.slot, request_bytes)
         request.token = token
         self._order.admit(request)
 
@@ -173,7 +185,7 @@ class BatchRunner:
         setting_max = self._gateway.settings.batch_reply_bytes_max
         unfinished, unfinished_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
         for reply in replies:
-            batch, result, operation, slot, request_bytes = _token_of(reply)
+            batch, position, result, operation, slot, request_bytes = _token_of(reply)
             self._request_bytes -= request_bytes
             unfinished.request_bytes -= request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
@@ -195,7 +207,10 @@ class BatchRunner:
                 batch.reply_bytes += size
                 unfinished.bytes += size
                 self.unfinished_bytes += size
-                fill_result(result, operation, reply, hints)
+                if size and batch.reply_bytes > SERIALISED_AT_ONCE_BYTES:
+                    batch.serialise_result(position, operation, reply, hints)
+                else:
+                    fill_result(result, operation, reply, hints)
             answered(slot)
             self._count_result(batch, complete)
         self._go_on(complete)

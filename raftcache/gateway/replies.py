@@ -19,6 +19,9 @@ from raftcache.wire.grpc_wire import REPLY_BYTES_FIELD
 
 REPLY_BYTES_DEFAULT: Final = 4 << 20
 """What gRPC's libraries receive by default."""
+SERIALISED_AT_ONCE_BYTES: Final = REPLY_BYTES_DEFAULT // 2
+"""Results with up to so many bytes of values are serialised as one message, and further ones each alone. The protobuf
+library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB."""
 _FIELD: Final = REPLY_BYTES_FIELD.decode()
 _NO_LIMIT: Final = 1 << 62
 
@@ -40,7 +43,7 @@ def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer
     """
     result = reply.result
     assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
-    if value_bytes(result) <= REPLY_BYTES_DEFAULT // 2:
+    if value_bytes(result) <= SERIALISED_AT_ONCE_BYTES:
         return encode_reply(transaction, reply, hints)
     bytes_max, setting = reply_bytes_max(peer), ""
     if value_bytes(result) > values_max and bytes_max > values_max:
@@ -65,24 +68,33 @@ def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer
     return b"".join(parts)
 
 
-def fitted(response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, bytes_max: int) -> bytes:
-    """The serialised response, in at most `bytes_max` bytes: results that do not fit are replaced, the last ones first."""
-    data: bytes = response.SerializeToString()
-    excess = len(data) - bytes_max
-    if excess <= 0:
-        return data
-    for result in reversed(response.results):
-        gives_way = kv_pb2.OperationResult()
-        reads = result.WhichOneof("result") == "get"
-        fill_detail(gives_way.error, left_out(reads=reads, bytes_max=bytes_max))
-        saved = result.ByteSize() - gives_way.ByteSize()
-        if saved > 0:
-            result.CopyFrom(gives_way)
-            excess -= saved
+def fitted(
+    response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, serialised: dict[int, bytes], bytes_max: int
+) -> bytes:
+    """Returns the serialised response in at most `bytes_max` bytes. Results that do not fit become errors, the last ones first.
+
+    `serialised` replaces results by position. Each of its values is a response that holds only that result.
+    """
+    if not serialised:
+        data: bytes = response.SerializeToString()
+        if len(data) <= bytes_max:
+            return data
+    kind, results = type(response), response.results
+    parts = [serialised.get(at) or kind(results=[result]).SerializeToString() for at, result in enumerate(results)]
+    head = b""
+    if isinstance(response, kv_pb2.PipelineResponse):
+        head = kv_pb2.PipelineResponse(request_id=response.request_id).SerializeToString()
+    excess = len(head) + sum(map(len, parts)) - bytes_max
+    for at in reversed(range(len(parts))):
         if excess <= 0:
             break
-    data = response.SerializeToString()
-    return data
+        error = kind()
+        fill_detail(error.results.add().error, left_out(reads=results[at].HasField("get"), bytes_max=bytes_max))
+        if (saved := len(parts[at]) - error.ByteSize()) > 0:
+            parts[at] = error.SerializeToString()
+            excess -= saved
+    # Protobuf messages one behind the other are one message.
+    return b"".join([head, *parts])
 
 
 def left_out(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:

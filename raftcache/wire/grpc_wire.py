@@ -246,6 +246,11 @@ _PERCENT_ENCODED: Final = tuple(
 )
 
 
+def prefix_of(message: bytes) -> bytes:
+    """Returns the five bytes that precede an uncompressed message on the wire."""
+    return _PREFIX.pack(0, len(message))
+
+
 def framed(message: bytes) -> bytes:
     """A message with its prefix, not compressed."""
     return _PREFIX.pack(0, len(message)) + message

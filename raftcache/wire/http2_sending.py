@@ -96,9 +96,7 @@ class Sender:
         """A whole response."""
         length = len(body)
         if not self._goes_at_once(stream, length):
-            self.send_headers(stream, shape.head)
-            self.send_data(stream, [body])
-            self.end(stream, shape.trailers)
+            self.respond_in_chunks(stream, shape, [body])
             return
         self.window -= length
         self._room -= length
@@ -112,6 +110,12 @@ class Sender:
         stream.local_ended = True
         self.finished += 1
         self._on_end(stream)
+
+    def respond_in_chunks(self, stream: Stream, shape: ResponseShape, chunks: list[bytes]) -> None:
+        """Sends or queues a whole response whose body is `chunks`, one behind the other."""
+        self.send_headers(stream, shape.head)
+        self.send_data(stream, chunks)
+        self.end(stream, shape.trailers)
 
     def request(self, stream: Stream, shape: RequestShape, body: bytes) -> None:
         """A whole request."""

@@ -289,6 +289,18 @@ def test_what_a_batch_brings_back_is_bounded() -> None:
     assert b"new" == results[4].get.entry.value, "a later small result still fits"
 
 
+def test_large_results_of_a_batch_keep_their_places_and_give_way_from_the_end() -> None:
+    """Results beyond 2 MiB are serialised apart from the others. The answer is in order, and fits a default client's 4 MiB."""
+    caller = Caller(MemoryNode())
+    values = [bytes([number]) * ((1 << 20) - 10) for number in range(4)]
+    for number, value in enumerate(values):
+        caller.put(b"k%d" % number, value)
+    reads = [get_item(b"k%d" % number) for number in range(4)]
+    results = caller.batch(*reads[:3], get_item(b""), put_item(b"k0", b"small"), reads[3], reads[0])
+    assert ["", "", "", "INVALID_REQUEST", "", "OVERLOADED", ""] == [result.error.reason for result in results]
+    assert [*values[:3], b"small"] == [results[at].get.entry.value for at in (0, 1, 2, 6)]
+
+
 def test_what_waits_in_unfinished_batches_is_bounded() -> None:
     """One operation that waits holds the answers to all others of its batch; beyond the bound reads are to be asked for again."""
     node = MemoryNode()
