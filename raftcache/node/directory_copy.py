@@ -56,9 +56,9 @@ class DirectoryCopy:
         """See `Directory.decode`."""
         return Directory.decode(data, epoch)
 
-    def patch_between(self, old: Directory, new: Directory) -> bytes | None:
+    def patch_between(self, old: Directory, new: Directory) -> bytes:
         """Encodes the difference between two versions of the cluster metadata, so that a node that has `old` can
-        compute `new`. It never returns None.
+        compute `new`.
         """
         return directory_patch.patch_between(old, new)
 

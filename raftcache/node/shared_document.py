@@ -21,7 +21,7 @@ from typing import Generic, Protocol, TypeVar
 
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
-from raftcache.kv.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult, WriteResult
+from raftcache.kv.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
 from raftcache.kv.slots import SHARD_WIDE
 from raftcache.node.api import OneReply, ReplySink, Request
 from raftcache.node.places import Places
@@ -79,8 +79,8 @@ class Copy(Protocol[D]):
         """Raises: `UnsupportedVersion`; `ValueError`, `KeyError`, `TypeError`, `AttributeError` for what is none."""
         ...
 
-    def patch_between(self, old: D, new: D) -> bytes | None:
-        """None where the whole document must be written; never again after the first patch."""
+    def patch_between(self, old: D, new: D) -> bytes:
+        """Encodes the difference between two versions, so that a node that has `old` can compute `new`."""
         ...
 
     def patched(self, old: D, patch: bytes, epoch: int) -> D:
@@ -185,22 +185,16 @@ class SharedDocument(Generic[D]):
         """`done` gets None where somebody else was faster."""
         epoch, patch = current.epoch + 1, self._copy.patch_between(current, changed)
         # This node goes on with what the others will decode, not with `changed`.
-        operation: Operation
-        if patch is None:
-            data = changed.encode()
-            outcome = self._copy.decode(data, epoch)
-            operation = self._stored.write_whole(data, epoch)
-        else:
-            outcome = self._copy.patched(current, patch, epoch)
-            operation = self._stored.write_patch(patch, outcome, has_base=self._has_base)
+        outcome = self._copy.patched(current, patch, epoch)
+        operation = self._stored.write_patch(patch, outcome, has_base=self._has_base)
 
         def on_result(result: object) -> None:
             if isinstance(result, RaftCacheError):
                 done(result)
                 return
-            assert isinstance(result, (WriteResult, TransactionResult)), f"a write was answered by {result}"
+            assert isinstance(result, TransactionResult), f"a write was answered by {result}"
             if result.succeeded:
-                self._adopt(outcome, [] if patch is None else [patch])
+                self._adopt(outcome, [patch])
             done(outcome if result.succeeded else None)
 
         self._submit(operation, on_result)

@@ -58,10 +58,6 @@ class StoredDocument:
     def epoch_of(self, patch_key: bytes) -> int:
         return int(patch_key.rpartition(b"/")[2])
 
-    def write_whole(self, data: bytes, epoch: int) -> Put:
-        """Succeeds if the catalog has the epoch before."""
-        return Put(self._key, data, (self._is_at(epoch - 1),), namespace=SYSTEM_NAMESPACE)
-
     def write_patch(self, patch: bytes, outcome: Document, *, has_base: bool) -> Transaction:
         """Succeeds if the catalog has the epoch before that of `outcome`."""
         epoch = outcome.epoch
