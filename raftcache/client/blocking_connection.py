@@ -62,7 +62,7 @@ class BlockingConnection(ConnectionState):
     def write(self) -> None:
         """Writes as much as the socket takes without blocking."""
         try:
-            while self._is_writable() and (data := self.unsent or self.data_to_send()):
+            while self._is_usable() and (data := self.unsent or self.data_to_send()):
                 self.unsent = data
                 sent = self.socket.send(data)
                 self.unsent = b"" if sent == len(data) else memoryview(data)[sent:]
@@ -80,7 +80,7 @@ class BlockingConnection(ConnectionState):
         """Reads once from the socket without blocking, and processes the bytes. Returns whether bytes arrived and the
         connection is still open.
         """
-        if not self._is_writable():
+        if not self._is_usable():
             self.close("the connection belongs to the parent process")
             return False
         try:
@@ -110,7 +110,7 @@ class BlockingConnection(ConnectionState):
     def interrupt(self, why: str) -> None:
         """Shuts the socket down, so that the thread that uses the connection wakes up and closes it. Safe with threads."""
         self._interrupted = self._interrupted or why
-        if self._is_writable():
+        if self._is_usable():
             with suppress(OSError):
                 # Not the method of a TLS socket: that would let a concurrent write go out unencrypted.
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
@@ -120,7 +120,7 @@ class BlockingConnection(ConnectionState):
 
         self.close(reason_of(error) or "the connection was closed")
 
-    def _is_writable(self) -> bool:
+    def _is_usable(self) -> bool:
         return not self.closed and self._process_id == os.getpid()
 
     def _on_silent(self) -> None:

@@ -76,7 +76,7 @@ class ConnectionState:
     def touch(self) -> None:
         """Tells the subclass that new bytes are queued, so that it can schedule a write."""
 
-    def _is_writable(self) -> bool:
+    def _is_usable(self) -> bool:
         """Whether bytes that wait to be written may still reach the node."""
         raise NotImplementedError
 
@@ -233,6 +233,6 @@ class ConnectionState:
     def _lose(self, call: Exchange, why: str) -> None:
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
-        may_leave = call.stream.id <= self._handed_id or self._is_writable()
+        may_leave = call.stream.id <= self._handed_id or self._is_usable()
         self.forget(call)
         call.settle(lost(call.endpoint, why) if may_leave else never_sent(call.endpoint, why))

@@ -129,14 +129,14 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
 
     def _write(self) -> None:
         transport = self._transport
-        if transport is None or not self._is_writable():
+        if transport is None or not self._is_usable():
             return
         while data := self.data_to_send():
             transport.write(data)
         if self.ended or (self.http2.leaving and not self.http2.streams):
             self._hang_up(transport)
 
-    def _is_writable(self) -> bool:
+    def _is_usable(self) -> bool:
         # A transport that is closing drops what is written to it: such calls were never sent.
         return self._transport is not None and not self._transport.is_closing()
 

@@ -107,10 +107,10 @@ class Connection:
         """The peer's SETTINGS_MAX_CONCURRENT_STREAMS."""
         self._recently_reset: dict[int, None] = {}
         """Ids, oldest first."""
-        self._resets = floods.Meter(floods.RESETS, now_ns)
-        self._control = floods.Meter(floods.CONTROL, now_ns)
-        self._settings = floods.Meter(floods.SETTINGS, now_ns)
-        self._windows = floods.Meter(floods.WINDOWS, now_ns)
+        self._resets = floods.TokenBucket(floods.RESETS, now_ns)
+        self._control = floods.TokenBucket(floods.CONTROL, now_ns)
+        self._settings = floods.TokenBucket(floods.SETTINGS, now_ns)
+        self._windows = floods.TokenBucket(floods.WINDOWS, now_ns)
         self._handlers: tuple[Callable[[int, int, bytes], None], ...] = (
             self._on_data,
             self._on_headers,

@@ -43,7 +43,7 @@ WINDOWS: Final = Allowance("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_
 """The most eager clients (Node's) send two for each frame that they get: each 16 KiB of a large message earn as a call does."""
 
 
-class Meter:
+class TokenBucket:
     """What is left of one allowance."""
 
     __slots__ = ("_allowance", "_finished", "_left", "_since_ns")
