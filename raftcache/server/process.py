@@ -80,9 +80,11 @@ DRAIN_SECONDS = 5.0
 DRAIN_POLL_SECONDS = 0.02
 GIL_SWITCH_SECONDS = 0.0005
 """How long a thread whose fdatasync has returned waits for the loop to let it say so; CPython's own 5 ms is a whole batch."""
-GARBAGE_THRESHOLDS = (10_000, 20, 100)
+GARBAGE_THRESHOLDS = (10_000, 5, 400)
 """For Python's garbage collector. With its defaults (700, 10, 10) it takes up to a tenth of a busy node's CPU time, and with many
-shards blocks the event loop for 10 to 30 ms several times a second; a node makes hardly any cycles."""
+shards blocks the event loop for 10 to 30 ms several times a second; a node makes hardly any cycles.
+
+A collection of the middle generation looks at up to the product of the first two numbers of objects, which takes 35 ms."""
 HEALTH_SECONDS = 0.2
 """Between looks at what gRPC's health says: quick beside any probe, and nothing beside a tick."""
 SWEEP_NS = 100 * NS_PER_MS
