@@ -5,6 +5,7 @@ writes took effect. So results that do not fit are replaced by an error each, an
 so in its metadata.
 """
 
+from io import BytesIO
 from typing import Final
 
 from raftcache.edge.handlers import Peer
@@ -53,8 +54,8 @@ def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer
     # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
     fill_detail(error.results.add().error, left_out(reads=False, bytes_max=bytes_max, setting=setting))
     # Protobuf messages one behind the other are one message.
-    parts, gives_way = [head.SerializeToString()], error.SerializeToString()
-    room = bytes_max - len(parts[0]) - len(result.results) * len(gives_way)
+    answer, gives_way = BytesIO(), error.SerializeToString()  # Unlike a list of parts, it is not copied at the end.
+    room = bytes_max - answer.write(head.SerializeToString()) - len(result.results) * len(gives_way)
     branch = transaction.then if result.succeeded else transaction.otherwise
     for operation, outcome in zip(branch, result.results, strict=True):
         room += len(gives_way)
@@ -63,9 +64,8 @@ def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer
             one = kv_pb2.TransactionResponse()
             add_result(one, operation, outcome)
             part = one.SerializeToString()
-        parts.append(part if len(part) <= room else gives_way)
-        room -= len(parts[-1])
-    return b"".join(parts)
+        room -= answer.write(part if len(part) <= room else gives_way)
+    return answer.getvalue()
 
 
 def fitted(
