@@ -1,12 +1,17 @@
 """The limits on what Redis commands cost, as clients see them. `tests/costs` checks that every command keeps to them."""
 
+import re
+import tracemalloc
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from raftcache.edge.clients import ClientPort
 from raftcache.gateway.gateway import GatewaySettings
+from raftcache.gateway.redis import costs
 from raftcache.gateway.redis.costs import JOB_KEYS_MAX
+from raftcache.gateway.redis.parser import Parser
 from raftcache.gateway.redis.table import STEP_ARGUMENTS_MAX
 from raftcache.kv.limits import KvLimits
 from tests.redis_front.fronts import PATIENT, Fronts, Wire, Words
@@ -162,3 +167,25 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)
     assert (1, [None] * 3) == (clients.in_flight, wire.replies(3))
+
+
+def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
+    """`keyword` cuts an argument first. Beside it, only the names in the table of commands are converted."""
+    sources = sorted(Path(costs.__file__).parent.glob("*.py"))
+    converted = {found for path in sources for found in re.findall(r"([\w.\[\]:]+)\.upper\(\)", path.read_text())}
+    assert {"argument[:128]", "command.name"} == converted
+
+
+def test_a_large_argument_is_copied_once() -> None:
+    """Each copy of 20 MiB holds the event loop for 20 ms or more."""
+    parser, size, read = Parser(), 4 << 20, bytes(1 << 16)
+    for data in (b"*1\r\n$%d\r\n" % size, *[read] * (size // len(read)), b"\r", b"\n"):
+        parser.feed(data)
+    tracemalloc.start()
+    try:
+        arguments = parser.next()
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert [bytes(size)] == arguments
+    assert peak_bytes < 1.5 * size

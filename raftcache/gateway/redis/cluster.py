@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.client import Client
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, verbatim
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, keyword, verbatim
 from raftcache.gateway.redis.scans import SLOT_COMMANDS
 from raftcache.gateway.redis.spread import Call, slots_of
 from raftcache.gateway.redis.table import Command, Later
@@ -44,7 +44,7 @@ def _fresh(describe: Callable[[Client, list[Member]], object], client: Client, a
     topology = client.front.topology
 
     def answer(done: Callable[[object], None]) -> None:
-        if topology.is_partial() and arguments[1].upper() != b"INFO":
+        if topology.is_partial() and keyword(arguments[1]) != b"INFO":
             done(CommandError(_DOWN))
         else:
             done(describe(client, list(topology.members.values())))

@@ -31,6 +31,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.attempts import Attempt, Attempts
+from raftcache.gateway.redis.costs import check_job
 from raftcache.gateway.redis.jobs import CONTENDED, TOPIC, Job, decode_outcome, encode_job
 from raftcache.gateway.redis.outlets import SMALL_REPLY_BYTES_MAX, Outlet
 from raftcache.gateway.redis.replies import OK, CommandError, encode, refusal
@@ -161,7 +162,11 @@ class Courier:
 
     def _prepare(self, work: Work) -> None:
         """Takes the shortcut if there is one. Raises: `CommandError`, `RaftCacheError`."""
-        operation = None if work.shortcut is None else work.shortcut.operation(work.commands[0])
+        if work.shortcut is None:
+            # Each command has at least one argument. This refuses a huge job before anything walks through it.
+            check_job(arguments=len(work.commands))
+            return
+        operation = work.shortcut.operation(work.commands[0])
         if operation is not None:
             operation.namespace = work.namespace  # type: ignore[misc] # a field of each subclass
             # Key and value of a put have been checked, and `check` would hash the key again.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.redis.attempts import SILENCE_NS
 from raftcache.gateway.redis.courier import PAUSE_SECONDS
-from raftcache.gateway.redis.replies import SYNTAX, CommandError
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword
 from raftcache.gateway.redis.rounds import Questions, Rounds, in_rounds, may_pass, shards_of
 from raftcache.gateway.redis.table import Command, Later, integer
 from raftcache.gateway.scan import all_shards
@@ -176,7 +176,7 @@ def _select(client: Client, arguments: list[bytes]) -> object:
 
 
 def _flush(client: Client, arguments: list[bytes]) -> object:
-    if [word.upper() for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+    if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     command = client.table.find(arguments)
     client.front.gateway.authorizer.authorize(client.connection, command.method, [Access(b"", None, False, True)])

@@ -9,7 +9,7 @@ from raftcache.gateway.redis.databases import DATABASES
 from raftcache.gateway.redis.info import REDIS_VERSION
 from raftcache.gateway.redis.pacing import Steps
 from raftcache.gateway.redis.patterns import Pattern
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text, verbatim
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword, refusal, text, verbatim
 from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
 
@@ -27,7 +27,7 @@ def _hello(client: Client, arguments: list[bytes]) -> object:
             raise CommandError("NOPROTO unsupported protocol version")
     at = 2
     while at < len(arguments):
-        option = arguments[at].upper()
+        option = keyword(arguments[at])
         if option == b"AUTH" and at + 2 < len(arguments):
             _auth(client, arguments[at : at + 3])
             at += 3
@@ -89,7 +89,7 @@ def _set_name(client: Client, arguments: list[bytes]) -> object:
 
 
 def _set_info(client: Client, arguments: list[bytes]) -> object:
-    attribute = arguments[2].lower()
+    attribute = keyword(arguments[2]).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
     client.library[attribute] = _printable(arguments[3], text(attribute))
@@ -109,7 +109,7 @@ def _printable(name: bytes, what: str) -> bytes:
 
 def _no_evict(client: Client, arguments: list[bytes]) -> object:
     """Accepted without effect: no client may take a node's memory."""
-    if arguments[2].upper() not in (b"ON", b"OFF"):
+    if keyword(arguments[2]) not in (b"ON", b"OFF"):
         raise CommandError(SYNTAX)
     return "OK"
 
@@ -152,7 +152,7 @@ def _describe(client: Client) -> str:
 
 
 def _list(client: Client, arguments: list[bytes]) -> object:
-    clients, words = list(client.front.connected.values()), [word.upper() for word in arguments[2:]]
+    clients, words = list(client.front.connected.values()), [keyword(word) for word in arguments[2:]]
     if len(words) > 1 and words[0] == b"ID":
         wanted = {integer(word, "ERR Invalid client ID") for word in words[1:]}
         clients = [each for each in clients if each.id in wanted]
@@ -223,7 +223,7 @@ def _row(command: Command) -> object:
 
 def _command_info(client: Client, arguments: list[bytes]) -> object:
     commands = client.table.commands
-    names = [name.upper() for name in arguments[2:]] or list(commands)
+    names = [keyword(name) for name in arguments[2:]] or list(commands)
     rows = {name: _row(commands[name]) for name in commands.keys() & names}
     return [rows.get(name) for name in names]
 

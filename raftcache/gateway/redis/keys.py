@@ -7,7 +7,7 @@ from typing import Final
 
 from raftcache.gateway.redis import shortcuts
 from raftcache.gateway.redis.options import expiry_of, unit_ms
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, refusal, text
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword, refusal, text
 from raftcache.gateway.redis.table import ALL_KEYS, ONE_KEY, TWO_KEYS, Command, Split, integer
 from raftcache.gateway.redis.view import NEVER, Item, View, expiry_in
 from raftcache.kv.limits import KvLimits
@@ -30,7 +30,7 @@ def _type(view: View, arguments: list[bytes]) -> object:
 
 
 def _expire(view: View, arguments: list[bytes]) -> object:
-    name, flags = arguments[0].upper(), _expire_flags(arguments[3:])
+    name, flags = keyword(arguments[0]), _expire_flags(arguments[3:])
     expiry = expiry_of(name, integer(arguments[2]) * unit_ms(name), absolute=name.endswith(b"AT"), now_ms=view.now_ms)
     item = view.get(arguments[1])
     if item is None:
@@ -50,9 +50,9 @@ def _expire(view: View, arguments: list[bytes]) -> object:
 
 def _expire_flags(words: list[bytes]) -> set[bytes]:
     for word in words:
-        if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
+        if keyword(word) not in (b"NX", b"XX", b"GT", b"LT"):
             raise CommandError(f"ERR Unsupported option {text(word)}")
-    flags = {word.upper() for word in words}
+    flags = {keyword(word) for word in words}
     if b"NX" in flags and len(flags) > 1:
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if b"GT" in flags and b"LT" in flags:
@@ -61,7 +61,7 @@ def _expire_flags(words: list[bytes]) -> set[bytes]:
 
 
 def _ttl(view: View, arguments: list[bytes]) -> object:
-    name, item = arguments[0].upper(), view.look_up(arguments[1])
+    name, item = keyword(arguments[0]), view.look_up(arguments[1])
     if item is None:
         return -2
     if not item.expiry.left_ms:
@@ -97,13 +97,13 @@ def _renamenx(view: View, arguments: list[bytes]) -> object:
 
 def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
     for at in range(3, len(arguments) - 1):
-        if arguments[at].upper() == b"DB":
+        if keyword(arguments[at]) == b"DB":
             integer(arguments[at + 1])
             raise refusal("ERR Copying to another database is not supported")
 
 
 def _copy(view: View, arguments: list[bytes]) -> object:
-    options = {word.upper() for word in arguments[3:]}
+    options = {keyword(word) for word in arguments[3:]}
     if options - {b"REPLACE"}:
         raise CommandError(SYNTAX)
     if arguments[1] == arguments[2]:
@@ -121,7 +121,7 @@ def _put_copy(view: View, key: bytes, item: Item) -> None:
 
 def _memory_usage(view: View, arguments: list[bytes]) -> object:
     for at in range(3, len(arguments), 2):
-        if arguments[at].upper() != b"SAMPLES" or at + 1 == len(arguments) or integer(arguments[at + 1]) < 0:
+        if keyword(arguments[at]) != b"SAMPLES" or at + 1 == len(arguments) or integer(arguments[at + 1]) < 0:
             raise CommandError(SYNTAX)
     value = view.value(arguments[2])
     return None if value is None else len(arguments[2]) + len(value)

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, text
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword, text
 from raftcache.gateway.redis.table import integer
 from raftcache.gateway.redis.view import NEVER, UNSTATED, Expiry, expiry_at, expiry_in
 from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN
@@ -24,7 +24,7 @@ class Options:
         self.time = b""
         at = 0
         while at < len(words):
-            word = words[at].upper()
+            word = keyword(words[at])
             at += 1
             if word in UNITS_MS and at < len(words):
                 self.time = words[at]
@@ -50,7 +50,7 @@ class Options:
 
 def set_arguments(arguments: list[bytes]) -> tuple[bytes, Options]:
     """Value and options of SET, or of one of its older forms."""
-    name = arguments[0].upper()
+    name = keyword(arguments[0])
     if name == b"SET":
         return arguments[2], Options(arguments[3:], OF_SET)
     if name.endswith(b"SETEX"):

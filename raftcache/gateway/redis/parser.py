@@ -93,12 +93,19 @@ class Parser:
                 return []
             if self._length == _INCOMPLETE:
                 self._length = self._announced(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
-            if self._length == _INCOMPLETE or not self._fill(self._length + 2):
+            if self._length == _INCOMPLETE:
                 return None
             end = self._at + self._length
+            if end + 2 <= len(self._buffer):
+                self._arguments.append(self._buffer[self._at : end])
+            elif end + 2 <= len(self._buffer) + self.waiting_bytes:
+                self._arguments.append(self._take(self._length))
+                self._fill(2)
+                end = self._at
+            else:
+                return None
             if not _ends_line(self._buffer, end):
                 raise _malformed("a bulk string does not end where it was announced to")
-            self._arguments.append(self._buffer[self._at : end])
             self._at = end + 2
             self._size += self._length + ARGUMENT_OVERHEAD_BYTES
             self._missing -= 1
@@ -134,8 +141,19 @@ class Parser:
         self._at = end + 1
         return line
 
+    def _take(self, size: int) -> bytes:
+        """Returns the next `size` bytes, which must have arrived. They are copied only once, however many reads they span."""
+        parts: list[bytes] = []
+        while True:
+            parts.append(self._buffer[self._at : self._at + size])
+            self._at += len(parts[-1])
+            size -= len(parts[-1])
+            if not size:
+                return b"".join(parts)
+            self._buffer, self._at = self._next_read(), 0
+
     def _fill(self, size: int) -> bool:
-        """Makes the buffer hold `size` unread bytes, if they have arrived. A large value is copied once."""
+        """Makes the buffer hold `size` unread bytes, if they have arrived, and returns whether they have."""
         lacking = size - (len(self._buffer) - self._at)
         if lacking > self.waiting_bytes:
             return False

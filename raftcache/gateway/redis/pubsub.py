@@ -9,7 +9,7 @@ from raftcache.gateway.redis.channels import KEYSPACE_PREFIX, PATTERN, PLAIN, SH
 from raftcache.gateway.redis.client import Client
 from raftcache.gateway.redis.jobs import pack, unpack
 from raftcache.gateway.redis.pacing import Steps
-from raftcache.gateway.redis.replies import SYNTAX, CommandError, Encoded, refusal, text
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, Encoded, keyword, refusal, text
 from raftcache.gateway.redis.spread import Call
 from raftcache.gateway.redis.table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later
 from raftcache.gateway.redis.view import View
@@ -176,7 +176,7 @@ def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
 def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
     if len(arguments) % 2:
         raise CommandError(SYNTAX)
-    if len(arguments) != 4 or arguments[2].lower() != b"notify-keyspace-events":
+    if len(arguments) != 4 or keyword(arguments[2]).lower() != b"notify-keyspace-events":
         raise refusal(
             "ERR CONFIG SET changes only notify-keyspace-events; "
             "see `raftcache namespace set redis-N` for memory and eviction, `raftcache config` for the rest"

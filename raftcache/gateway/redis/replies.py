@@ -124,6 +124,14 @@ def error_text(error: RaftCacheError) -> str:
     return f"ERR {error.message}"
 
 
+def keyword(argument: bytes) -> bytes:
+    """Returns a client's argument in upper case, for comparing it with the name of a command or an option.
+
+    It is cut at 128 bytes, which is longer than any such name. Converting an argument of 20 MiB would take 60 ms.
+    """
+    return argument[:128].upper()
+
+
 def text(argument: bytes) -> str:
     """A client's bytes for an error message, cut where Redis cuts them."""
     return argument[:128].decode("utf-8", "surrogateescape")

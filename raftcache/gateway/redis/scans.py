@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.ranges import draw_key, page_of
 from raftcache.gateway.redis.patterns import Pattern, check_pattern
-from raftcache.gateway.redis.replies import SYNTAX, CommandError
+from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword
 from raftcache.gateway.redis.rounds import Rounds, in_rounds, shards_of
 from raftcache.gateway.redis.table import Command, integer
 from raftcache.gateway.redis.work import bytes_of
@@ -80,13 +80,13 @@ def _scan(client: Client, arguments: list[bytes]) -> object:
     cursor = int(arguments[1] or b"0") % (1 << 64)
     options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     for at in range(2, len(arguments), 2):
-        if arguments[at].upper() not in options or at + 1 == len(arguments):
+        if keyword(arguments[at]) not in options or at + 1 == len(arguments):
             raise CommandError(SYNTAX)
-        options[arguments[at].upper()] = arguments[at + 1]
+        options[keyword(arguments[at])] = arguments[at + 1]
         if integer(options[b"COUNT"]) < 1:
             raise CommandError(SYNTAX)
     count = integer(options[b"COUNT"])
-    if options[b"TYPE"].lower() != b"string":
+    if keyword(options[b"TYPE"]).lower() != b"string":
         return [b"0", []]
     pattern = Pattern(options[b"MATCH"])
     return in_rounds(client, "redis.scan", partial(_scan_pages, client, cursor, pattern, count))

@@ -22,7 +22,7 @@ from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.broadcast import Broadcast, at_once
 from raftcache.gateway.redis.interpreter import Interpreter, Script
-from raftcache.gateway.redis.replies import CommandError, Encoded, is_error, refusal, text
+from raftcache.gateway.redis.replies import CommandError, Encoded, is_error, keyword, refusal, text
 from raftcache.gateway.redis.table import Command, Later, integer
 from raftcache.gateway.redis.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.view import Unread, View
@@ -88,7 +88,7 @@ class _Calls:
             name = text(arguments[0]).lower()
             if name in UNSUPPORTED:
                 raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
-            if arguments[0].upper() in self._view.table.commands and not str(error).startswith("ERR wrong"):
+            if keyword(arguments[0]) in self._view.table.commands and not str(error).startswith("ERR wrong"):
                 raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
             if str(error).startswith("ERR unknown"):
                 raise CommandError("ERR Unknown Redis command called from script") from None
@@ -135,7 +135,7 @@ class Scripts:
         # The client's node has authorized only the declared keys.
         allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
         calls = _Calls(
-            view, arguments[1], allowed, writes=arguments[0].upper() == b"EVAL" and b"no-writes" not in flags
+            view, arguments[1], allowed, writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags
         )
         request = [code, b"%d" % view.protocol, *arguments[2:]]
 
@@ -179,10 +179,10 @@ class Scripts:
         return arguments
 
     def _with_text(self, client: Client, arguments: list[bytes]) -> list[bytes]:
-        name = arguments[1].lower()
+        name = keyword(arguments[1]).lower()
         if name in self._texts:
             self._texts.move_to_end(name)
-            return [arguments[0].upper().replace(b"SHA", b""), self._texts[name], *arguments[2:]]
+            return [keyword(arguments[0]).replace(b"SHA", b""), self._texts[name], *arguments[2:]]
         if client.transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
@@ -210,10 +210,10 @@ class Scripts:
         return Later(start)
 
     def _exists(self, client: Client, arguments: list[bytes]) -> object:
-        return [int(name.lower() in self._texts) for name in arguments[2:]]
+        return [int(keyword(name).lower() in self._texts) for name in arguments[2:]]
 
     def _flush(self, client: Client, arguments: list[bytes]) -> object:
-        if [option.upper() for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+        if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         return Later(lambda done: self._flushes.ask(b"", lambda _: done("OK")))
 

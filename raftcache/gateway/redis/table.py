@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftcache.gateway.redis.replies import CommandError, refusal, text
+from raftcache.gateway.redis.replies import CommandError, keyword, refusal, text
 from raftcache.kv.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
 from raftcache.kv.operations import KeyOperation, Result
 
@@ -142,13 +142,13 @@ class Table:
         """The command that the arguments call. Raises: `CommandError` if it is unknown, or their number is wrong."""
         command = self.commands.get(arguments[0])
         if command is None:
-            command = self.commands.get(arguments[0].upper())
+            command = self.commands.get(keyword(arguments[0]))
         if command is None:
             raise _unknown_command(arguments)
         count = len(arguments)
         if command.subcommands and count > 1:
-            subcommand = command.subcommands.get(arguments[1].upper())
-            if subcommand is None and arguments[1].upper() == b"HELP":
+            subcommand = command.subcommands.get(keyword(arguments[1]))
+            if subcommand is None and keyword(arguments[1]) == b"HELP":
                 raise CommandError(f"ERR {command.name.upper()} has {b', '.join(sorted(command.subcommands)).decode()}")
             if subcommand is None:
                 raise CommandError(f"ERR unknown subcommand '{text(arguments[1])}'. Try {command.name.upper()} HELP.")

@@ -22,7 +22,16 @@ from typing import TYPE_CHECKING, Final
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.gateway.redis.costs import ReplyRoom, check_job
 from raftcache.gateway.redis.pacing import Steps
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, Encoded, array, encode, error_text, refusal
+from raftcache.gateway.redis.replies import (
+    CROSSSLOT,
+    CommandError,
+    Encoded,
+    array,
+    encode,
+    error_text,
+    keyword,
+    refusal,
+)
 from raftcache.gateway.redis.spread import Call, SlotSizes, Spread
 from raftcache.gateway.redis.table import ALL_KEYS, Command, Later
 from raftcache.gateway.redis.view import View
@@ -92,7 +101,7 @@ class Transaction:
 
 def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheError) -> object:
     """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
-    transaction, name = client.transaction, name.upper()
+    transaction, name = client.transaction, keyword(name)
     if name == b"EXEC":
         client.transaction = Transaction()
         return _discarded(error)
