@@ -147,7 +147,7 @@ class Sizes:
     arguments: int = 200_001
     step_arguments: int = 10_000
     job_keys: int = 5_000
-    job_arguments: int = 100_000
+    job_arguments: int = 50_000
     key_bytes: int = 400
     name_bytes: int = 1024
     """Of a channel or pattern."""

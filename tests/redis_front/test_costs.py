@@ -189,3 +189,10 @@ def test_a_large_argument_is_copied_once() -> None:
         tracemalloc.stop()
     assert [bytes(size)] == arguments
     assert peak_bytes < 1.5 * size
+
+
+def test_a_long_transaction_is_answered_and_discarded_in_steps() -> None:
+    """Its reply is whole and in order, although it is put together and its commands are freed over many turns."""
+    wire, counts = Fronts(settings=PAUSING).connect(), range(1, 700)
+    assert list(counts) == wire.pipeline("MULTI", *["INCR n" for _ in counts], "EXEC")[-1]
+    assert [b"OK", b"699"] == wire.pipeline("MULTI", *["INCR n" for _ in counts], "DISCARD", "GET n")[-2:]

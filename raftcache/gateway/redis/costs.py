@@ -18,8 +18,9 @@ from raftcache.gateway.redis.replies import encode, encoded_bytes
 JOB_KEYS_MAX: Final = 5_000
 """The maximum number of distinct keys that one job may read, and that it may change. Every replica applies the job's
 commit in one step."""
-JOB_ARGUMENTS_MAX: Final = 100_000
-"""The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step."""
+JOB_ARGUMENTS_MAX: Final = 50_000
+"""The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step. That takes
+about a microsecond for each argument."""
 COPIED_BYTES_MAX: Final = 1 << 30
 """The bytes of all values and replies that the commands of a job produce, also those that are overwritten later. Producing them
 takes about half a second, during which the other jobs of the slot wait."""

@@ -13,6 +13,7 @@ from raftcache.gateway.redis.replies import SYNTAX, CommandError, keyword, refus
 from raftcache.gateway.redis.table import Command, integer, wrong_arity
 from raftcache.kv.limits import KvLimits
 
+_PRINTABLE: Final = bytes(range(0x21, 0x7F))
 SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
@@ -102,7 +103,7 @@ def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _printable(name: bytes, what: str) -> bytes:
-    if not all(0x21 <= byte <= 0x7E for byte in name):
+    if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
 

@@ -6,12 +6,13 @@ budget lasts, and goes on in later turns.
 
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Final
+from io import BytesIO
+from typing import Any, Final
 
 from raftcache.clock import Clock
 from raftcache.edge.handlers import BUG
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.replies import CommandError
+from raftcache.gateway.redis.replies import CommandError, Encoded
 from raftcache.gateway.redis.table import Later
 from raftcache.time_budget import SharedBudget
 
@@ -77,6 +78,24 @@ class Pacer:
             self._budget.defer(step)
         else:
             step()
+
+
+def array_in_steps(replies: list[bytes]) -> Steps:
+    """Returns the `Encoded` array of encoded replies, and yields after every few. Joining 200,000 at once would take 50 ms."""
+    data = BytesIO()
+    data.write(b"*%d\r\n" % len(replies))
+    for at in range(0, len(replies), AT_ONCE_MAX):
+        data.writelines(replies[at : at + AT_ONCE_MAX])
+        yield
+    return Encoded(data.getvalue())
+
+
+def clear_in_steps(items: list[Any]) -> Steps:
+    """Empties a list, and yields after every few items. Freeing 200,000 commands at once would take 100 ms."""
+    while items:
+        del items[-AT_ONCE_MAX:]
+        yield
+    return None
 
 
 def run_at_once(steps: Steps) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from io import BytesIO
 from typing import Final
 
 from raftcache.errors import RaftCacheError
@@ -55,14 +56,14 @@ def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
 def _enter(client: Client, kind: bytes, names: list[bytes]) -> Steps:
     if _while_subscribed not in client.gates:
         client.gates.insert(0, _while_subscribed)
-    replies = []
+    replies = BytesIO()
     for name in names:
         if not client.connection.is_open():
             break
         client.front.channels.subscribe(client, kind, name)
-        replies.append(_confirmation(client, kind, b"subscribe", name))
+        replies.write(_confirmation(client, kind, b"subscribe", name))
         yield
-    return Encoded(b"".join(replies))
+    return Encoded(replies.getvalue())
 
 
 def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
@@ -71,12 +72,12 @@ def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
 
 
 def _leave(client: Client, kind: bytes, names: list[bytes]) -> Steps:
-    replies = []
+    replies = BytesIO()
     for name in names:
         client.front.channels.unsubscribe(client, kind, name)
-        replies.append(_confirmation(client, kind, b"unsubscribe", name))
+        replies.write(_confirmation(client, kind, b"unsubscribe", name))
         yield
-    return Encoded(b"".join(replies) or _confirmation(client, kind, b"unsubscribe", None))
+    return Encoded(replies.getvalue() or _confirmation(client, kind, b"unsubscribe", None))
 
 
 def _confirmation(client: Client, kind: bytes, verb: bytes, name: bytes | None) -> bytes:

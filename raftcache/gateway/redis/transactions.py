@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.gateway.redis.costs import ReplyRoom, check_job
-from raftcache.gateway.redis.pacing import Steps
+from raftcache.gateway.redis.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
 from raftcache.gateway.redis.replies import (
     CROSSSLOT,
     CommandError,
@@ -156,7 +156,10 @@ class _Exec:
                 spread = Spread(self._client, calls, partial(self._on_spread, places))
                 yield from spread.start(list(self._watched.values()))
                 return None
-        self._finish(Encoded(array(self._replies)))
+        if len(self._replies) <= AT_ONCE_MAX:
+            self._finish(Encoded(array(self._replies)))
+        else:
+            self._client.front.pacer.run(array_in_steps(self._replies), self._finish)
         return None
 
     def _next_phase(self, places: list[int]) -> Steps:
@@ -207,6 +210,13 @@ class _Exec:
     def _finish(self, reply: object) -> None:
         self._client.hold(-self._held_bytes)
         self._done(reply)
+        _free(self._client, self._calls)
+
+
+def _free(client: Client, queued: list[Call]) -> None:
+    """Frees the commands of a transaction that is over. Those of a long one are freed over several turns of the event loop."""
+    if len(queued) > AT_ONCE_MAX:
+        client.front.pacer.start(clear_in_steps(queued))
 
 
 def _aborted(client: Client) -> object:
@@ -248,6 +258,7 @@ def _exec(client: Client, arguments: list[bytes]) -> object:
 def _discard(client: Client, arguments: list[bytes]) -> object:
     if not client.transaction.open:
         raise CommandError("ERR DISCARD without MULTI")
+    _free(client, client.transaction.queued)
     return _unwatch(client, arguments)
 
 
