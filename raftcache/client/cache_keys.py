@@ -140,7 +140,7 @@ class Template:
 
 
 def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
-    """Returns the cache key for `name`, which the user's `key` function has returned for these arguments.
+    """Builds the cache key of a call from `name`, the string that the user's `key` function returned for `arguments`.
 
     Raises: `TypeError` if `name` is not a string, or contains the memory address of an argument.
     """

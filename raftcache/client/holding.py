@@ -212,7 +212,9 @@ class _OpenBlocks(Generic[T]):
         self._blocks: list[_Block[T]] = []
 
     def add(self, manager: T, frame: FrameType, owner: object) -> None:
-        """Records a block that `frame` has begun in the thread or task `owner`."""
+        """Records that a `with` block was entered, from the stack frame `frame` in the thread or task `owner`.
+        `manager` is the context manager that must be called to leave it.
+        """
         self._blocks.append(_Block(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:

@@ -390,7 +390,8 @@ class Http2Connection(asyncio.Protocol):
         """Returns whether the client was idle when the node sent GOAWAY, has not reacted for `FAREWELL_NS`, and has
         nothing left to receive.
 
-        Nobody reads an idle connection in a blocking client's pool, so a node that is stopping must not wait for it.
+        A blocking client does not read the idle connections in its pool, so it never sees the GOAWAY. A node that is
+        stopping must not wait for such a client.
         """
         return (
             self._idle_at_farewell

@@ -229,7 +229,9 @@ class _Responses:
         self._stream.send_all(self._responses_for(events, position))
 
     def _responses_for(self, events: Events, position: str) -> Iterator[bytes]:
-        """Yields the serialised responses that carry `events`. Only the last one has the position."""
+        """Yields the serialised responses that carry `events`. Only the last one has `position`, the token from which a
+        client can resume the watch.
+        """
         for number in itertools.count():
             if number == len(events.encoded):
                 _encode_fragment(events, self._previous)

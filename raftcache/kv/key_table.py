@@ -284,10 +284,14 @@ class KeyTable:
         slots: list[Slot] | None = None,
         pause_at: int = NO_PAUSE,
     ) -> int:
-        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes the key, which must be there.
+        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes the key, which must be
+        there.
 
-        The writes have one revision `together`, or else one each. In the latter case it stops after the write that takes
-        `work_bytes` to `pause_at` or leaves a `rest`. `slots` are those of the keys, if they are known. The shard must own them.
+        With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
+        call returns early in two cases: the work counter `work_bytes` has reached `pause_at`, or a write has found an
+        expired lease, which the caller must first end by running `rest`.
+
+        `slots` are the slots of the keys, if they are known. The shard must own them.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """

@@ -35,6 +35,8 @@ def session_number_min(revision: int) -> int:
     """Returns the lowest session number that a shard may give out at this revision. It has at most 47 bits, and is 0 in
     a cluster that was never restored.
 
-    A restored shard thus begins above the sessions of the old cluster, unless that opened more than 62 of them per millisecond.
+    A restored shard must not reuse the numbers of the old cluster's sessions. Its revisions begin at a number that
+    grows by 250 for each millisecond of the time of day, and this is a quarter of the revision. So it is above all old
+    numbers unless the old shard opened more than 62 sessions per millisecond.
     """
     return revision >> 2 if revision >= RESTORED_MIN else 0

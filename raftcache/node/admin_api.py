@@ -115,7 +115,10 @@ class Filed:
 
 @dataclass(slots=True)
 class Joined:
-    """The answer to an operator who adds a node or a host."""
+    """The result of `node join`: the id of the node that joined, and a report for the operator.
+
+    If a machine runs several nodes, all of them join. The id is then that of the first.
+    """
 
     node: NodeId
     """The node at the given address."""

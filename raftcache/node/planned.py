@@ -50,7 +50,7 @@ def blocked_receivers(directory: Directory, survey: Survey) -> dict[ShardId, dic
     """Returns `{shard: {node: reason}}` for the nodes that are up, but to which the shard's leader cannot copy a
     replica.
 
-    Each node comes with what the replica would wait for, in words: a connection to the leader, or its own start.
+    The reason is text for operators. It says that the node has no connection to the leader, or is still starting.
     """
     name = directory.short_name
     by_leader = {

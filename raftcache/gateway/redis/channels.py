@@ -194,8 +194,10 @@ class Channels:
         return b"%d" % receivers[0]
 
     def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
-        """Queues a generator that delivers messages and holds `size` bytes. It runs after all earlier ones, and `done`
-        gets its result or error.
+        """Queues a generator that delivers published messages. It runs after all earlier ones, and `done` gets its
+        result or error.
+
+        `size` is the memory of the messages in bytes, which is counted for as long as they are queued.
         """
         self._queue.append((delivery, size + DELIVERY_BYTES, done))
         self._count_queued(size + DELIVERY_BYTES)

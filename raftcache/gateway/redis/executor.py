@@ -183,9 +183,10 @@ class Executor:
             self._finish(run, outcome)
 
     def _commit_refusal(self, run: _Run, refusal: InvalidRequest) -> None:
-        """Commits the refusal of a retried job to the log instead of returning it directly.
+        """Refuses a retried job (the Redis commands of one slot) through the Raft log, instead of answering directly.
 
-        If an earlier attempt of the job has committed, the session then answers with that attempt's result.
+        An earlier attempt of the job may have committed. Applying the entry then finds the same sequence number in the
+        client's session, and returns that attempt's result instead of the refusal.
         """
         job = run.job
         run.failure, run.refused = None, True
