@@ -71,6 +71,16 @@ def test_batches_are_answered_under_their_ids(client: Client) -> None:
     assert b"1" == client.received[0].results[1].get.entry.value
 
 
+def test_a_large_answer_keeps_its_id() -> None:
+    """An answer of over 2 MiB is put together from parts, and one of them is the id."""
+    node, value = MemoryNode(), bytes(1_000_000)
+    client = Client(node, gateway=node.gateway())
+    client.request(7, put_item(b"a", value))
+    client.request(8, *[get_item(b"a")] * 3)
+    assert [7, 8] == client.answered
+    assert [value] * 3 == [result.get.entry.value for result in client.received[1].results]
+
+
 def test_answers_come_as_they_are_ready(client: Client) -> None:
     """A batch that waits does not hold up a later one on other keys."""
     client.node.hold = True

@@ -128,6 +128,49 @@ def test_write_to_a_key_of_an_expired_lease_ends_the_lease_in_steps(write: Comma
     shard.assert_verified()
 
 
+def with_leases(count: int) -> Shard:
+    """Returns a shard with `count` leases of one second. Each has the next two of `KEYS`."""
+    shard = Shard()
+    for number in range(count):
+        granted = shard.one(GrantLease(KEYS[0], 1_000))
+        assert isinstance(granted, LeaseResult)
+        shard.run(*[Put(key, b"old", lease=granted.lease) for key in KEYS[2 * number : 2 * number + 2]])
+    return shard
+
+
+def test_transaction_ends_every_expired_lease_that_it_meets() -> None:
+    """Two leases end with one command, and a later command ends only the third."""
+    shard = with_leases(3)
+    shard.run(Transaction(then=(Put(KEYS[0], b"new"), Put(KEYS[2], b"new"))), at_ms=2_000)
+    assert [KEYS[0], KEYS[2], KEYS[4], KEYS[5]] == shard.machine.first_keys(0, 99)
+    shard.run(Put(KEYS[4], b"new"))
+    assert [KEYS[0], KEYS[2], KEYS[4]] == shard.machine.first_keys(0, 99)
+
+
+def test_expired_lease_ends_before_the_next_of_many_puts() -> None:
+    """Its keys expire at the revision of the put that meets it, and not at that of a later put."""
+    shard, told = with_leases(1), Changes()
+    shard.machine.subscribe(lambda _, step: told.extend(step))
+    revision = shard.machine.revision + 1
+    shard.run(PutMany([KEYS[0], KEYS[9]], [b"new"] * 2), at_ms=2_000)
+    assert {revision} == {each.revision for each in told if each.kind is ChangeKind.EXPIRED}
+
+
+def test_key_of_a_lease_keeps_its_own_expiry_over_a_restart() -> None:
+    """The lease lists the key up to the same millisecond, before and after the expiry index is rebuilt."""
+    shard = Shard()
+    granted = shard.one(GrantLease(KEYS[0], 1_000))
+    assert isinstance(granted, LeaseResult)
+    shard.one(Put(KEYS[0], b"", lease=granted.lease, ttl_ms=100))
+    shard.reload()
+    machine = shard.machine
+    for _ in range(2):
+        listed = [machine.read(GetLease(granted.lease), slot_of(KEYS[0]), now_ms=now_ms) for now_ms in (99, 100)]
+        assert [1, 0] == [len(each.keys) for each in listed if isinstance(each, LeaseResult)]
+        while not machine.expiries.complete:
+            machine.expiries.extend()
+
+
 def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:
     """That also holds for keys with a TTL of their own, which are left out once it has passed."""
     shard = Shard()

@@ -1,5 +1,6 @@
 """Watchers from the stream to the history: on leaders, followers and nodes without a replica, on good and bad days."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -169,6 +170,57 @@ def test_a_large_revision_is_sent_over_several_turns_and_before_what_follows() -
     told = [(len(each.events), each.fragment, each.ended) for each in stream.read()[1:]]
     assert [(2, True, False), (2, True, False), (1, False, False), (0, False, True)] == told
     assert [None] == stream.finished
+
+
+def amid_a_large_revision() -> tuple[Stream, list[Callable[[], None]]]:
+    """Returns a stream that has read the first of three fragments, and the calls that wait for later turns."""
+    later: list[Callable[[], None]] = []
+    node = Nodes(1, segment_bytes=16 << 20).lead()
+    budget = SharedBudget(node.clock, later.append, budget_ns=0)
+    budget.spent()
+    stream = Stream(node, replace(GATEWAY, budget=budget)).watch()
+    transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(5)))
+    request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
+    node.engine.submit([request], Asked(request))
+    assert 2 == len(stream.keys())
+    return stream, later
+
+
+def test_watchers_that_share_fragments_each_get_all_of_them() -> None:
+    """The second watcher finds every fragment encoded already, and still sends them from the first on."""
+    node = Nodes(1, segment_bytes=16 << 20).lead()
+    gateway = replace(GATEWAY, budget=SharedBudget(node.clock, lambda _: None))
+    streams, keys = [Stream(node, gateway).watch() for _ in range(2)], [b"{t}%d" % number for number in range(5)]
+    transaction = Transaction((), tuple(Put(key, bytes(600_000)) for key in keys))
+    request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
+    node.engine.submit([request], Asked(request))
+    assert [keys, keys] == [stream.keys() for stream in streams]
+
+
+def test_a_stream_has_no_room_while_fragments_wait() -> None:
+    """Otherwise a client that reads quickly would let further revisions pile up behind them."""
+    stream, _ = amid_a_large_revision()
+    assert (False, False) == (stream.handler.has_room, stream.handler.reading)
+
+
+def test_waiting_fragments_are_dropped_when_the_client_is_gone() -> None:
+    """Nothing is sent after the stream was cancelled."""
+    stream, later = amid_a_large_revision()
+    stream.handler.cancel()
+    while later:
+        later.pop(0)()
+    assert [] == stream.unread
+
+
+def test_a_stream_that_waits_to_end_takes_no_more_requests() -> None:
+    """After an invalid request the waiting fragments are still sent, but no watcher is created."""
+    stream, later = amid_a_large_revision()
+    stream.ask()
+    stream.ask(1, create=WatchCreate())
+    stream.read()
+    while later:
+        later.pop(0)()
+    assert (5, {0}, 1) == (len(stream.keys()), {each.watch_id for each in stream.read()}, len(stream.finished))
 
 
 def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
