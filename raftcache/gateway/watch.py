@@ -154,15 +154,11 @@ class WatchStream:
             self._full = self._full or self._untaken_bytes >= UNTAKEN_BYTES_MAX
             self._sink.send([data])
             if len(data) >= UNTAKEN_BYTES_MAX and budget.spent():
-                budget.defer(self._resume_sending)
+                budget.defer(self._send_unsent)
                 return
-
-    def _resume_sending(self) -> None:
-        self._send_unsent()
-        if not self._unsent:
-            if self._then is not None:
-                self._then()
-            self.sent(0)
+        if self._then is not None:
+            self._then()
+        self.sent(0)  # What the transport took while responses waited has not made room yet.
 
     def forget(self, watch_id: int) -> None:
         """The watcher has had its last response."""

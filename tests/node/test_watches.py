@@ -17,7 +17,7 @@ from raftcache.node.api import Request
 from raftcache.node.history import PAGE_BYTES
 from raftcache.node.history_exchange import WATCHED_TICKS
 from raftcache.time_budget import SharedBudget
-from raftcache.v1.watch_pb2 import WatchCreate
+from raftcache.v1.watch_pb2 import WatchCreate, WatchResponse
 from tests.node.nodes import SHARD, TIMEOUT_NS, Asked, Node, Nodes, change, join
 from tests.node.watching import GATEWAY, Stream
 
@@ -195,6 +195,22 @@ def test_watchers_that_share_fragments_each_get_all_of_them() -> None:
     request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
     node.engine.submit([request], Asked(request))
     assert [keys, keys] == [stream.keys() for stream in streams]
+
+
+def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> None:
+    """A front may report a response as taken while the stream is still sending it."""
+
+    class Prompt(Stream):
+        def send(self, messages: list[bytes]) -> None:
+            self.responses += map(WatchResponse.FromString, messages)
+            self.handler.sent(len(messages))
+
+    nodes = Nodes(1, segment_bytes=16 << 20)
+    node = nodes.lead()
+    stream = Prompt(node, replace(GATEWAY, budget=SharedBudget(node.clock, lambda _: None))).watch()
+    nodes.put(node, b"large", bytes(600_000))
+    nodes.put(node, b"next")
+    assert [b"large", b"next"] == stream.keys()
 
 
 def test_a_stream_has_no_room_while_fragments_wait() -> None:
