@@ -235,6 +235,16 @@ def _exec(client: Client, arguments: list[bytes]) -> object:
     if not transaction.open:
         raise CommandError("ERR EXEC without MULTI")
     client.transaction = Transaction()
+    reply: object = None
+    try:
+        reply = _exec_or_abort(client, transaction)
+    finally:
+        if not isinstance(reply, Later):
+            _free(client, transaction.queued)
+    return reply
+
+
+def _exec_or_abort(client: Client, transaction: Transaction) -> object:
     if transaction.refused:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     failure = transaction.watch_failure
