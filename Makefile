@@ -225,7 +225,9 @@ conformance: setup $(EXAMPLES_NODE)
 redis-suites: .venv-redis/.installed
 	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
-check: lint types contracts proto-drift
+# The compiler uses only one core for its first minutes, so the static checks run beside it.
+check: setup
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target native lint types contracts proto-drift
 	@$(MAKE) --no-print-directory test
 	@$(MAKE) --no-print-directory test-native
 	$(BIN)/python $(PYTEST) -m "slow and interpreted and not long"
