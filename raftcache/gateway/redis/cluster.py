@@ -9,13 +9,16 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.client import Client
-from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, keyword, verbatim
+from raftcache.gateway.redis.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.scans import SLOT_COMMANDS
 from raftcache.gateway.redis.spread import Call, slots_of
 from raftcache.gateway.redis.table import Command, Later
 from raftcache.gateway.redis.topology import Member, id_of
 from raftcache.kv.slots import SLOT_COUNT, slot_of
 from raftcache.node.api import Consistency
+
+_HASHED_BYTES_MAX: Final = 1 << 20
+"""The longest key whose slot CLUSTER KEYSLOT computes, which takes 4 ms. No key that long can be stored."""
 
 _DOWN: Final = "CLUSTERDOWN The cluster is down"
 
@@ -116,6 +119,12 @@ def _info(client: Client, members: list[Member]) -> object:
     return verbatim("".join([f"cluster_{name}:{value}\r\n" for name, value in fields.items()]), client.protocol)
 
 
+def _key_slot(client: Client, arguments: list[bytes]) -> object:
+    if len(arguments[2]) > _HASHED_BYTES_MAX:
+        raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
+    return slot_of(arguments[2])
+
+
 def _my_id(client: Client, arguments: list[bytes]) -> object:
     return id_of(client.front.gateway.routes.table().this_node).encode()
 
@@ -135,7 +144,7 @@ COMMANDS: Final[list[Command]] = [
     Command("cluster|nodes", 2, "stale", serve=partial(_fresh, _nodes)),
     Command("cluster|info", 2, "stale", serve=partial(_fresh, _info)),
     Command("cluster|myid", 2, "stale", serve=_my_id),
-    Command("cluster|keyslot", 3, "stale", serve=lambda _, arguments: slot_of(arguments[2])),
+    Command("cluster|keyslot", 3, "stale", serve=_key_slot),
     Command("readonly", 1, "loading stale fast", serve=partial(_read, Consistency.STALE)),
     Command("readwrite", 1, "loading stale fast", serve=partial(_read, Consistency.LINEARIZABLE)),
     Command("asking", 1, "fast", serve=lambda client, _: "OK"),

@@ -68,6 +68,7 @@ def _enter(client: Client, kind: bytes, names: list[bytes]) -> Steps:
 
 def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
     _refuse_in_multi(client)
+    _check_names(arguments[1:])
     return client.front.pacer.later(_leave(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {}))))
 
 
