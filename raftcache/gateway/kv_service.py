@@ -38,7 +38,16 @@ from raftcache.gateway.translation import (
     move,
 )
 from raftcache.ids import NodeId, ShardId, Slot
-from raftcache.kv.operations import CloseSession, Get, LeaseOperation, OpenSession, Operation, Put, Transaction
+from raftcache.kv.operations import (
+    CloseSession,
+    Get,
+    LeaseOperation,
+    OpenSession,
+    Operation,
+    Put,
+    Transaction,
+    value_bytes,
+)
 from raftcache.kv.slots import SHARD_WIDE, slot_of
 from raftcache.node.api import Consistency, Reply, Request
 from raftcache.v1 import kv_pb2, shard_map_pb2
@@ -76,6 +85,8 @@ class KvService:
 _Token = tuple[Call, Operation]
 
 
+LARGE_RESULTS_BYTES: Final = 8 << 20
+"""Reading so many bytes of values takes 10 ms or more, and serialising them as long again."""
 READS_AT_ONCE: Final = 32
 """Answers to reads leave in pieces of this many, so that clients send their next reads while the rest is encoded. Throughput of gets
 rises by a quarter at 64 outstanding, by a third at 256. Writes are answered together: they share an fdatasync anyway."""
@@ -141,8 +152,8 @@ class _Attachment:
             if failure is not None:
                 answers.append((call, refusal_of(failure, reply.shard)))
             elif type(operation) is Transaction:
-                values_max = self._gateway.settings.batch_reply_bytes_max
-                answers.append((call, transaction_reply(operation, reply, hints, call.peer, values_max=values_max)))
+                if not self._answers_later(call, operation, reply):
+                    answers.append((call, self._transaction_reply(call, operation, reply)))
             else:
                 # A single value passes whatever its size: whoever stores such values has clients that receive them.
                 answers.append((call, encode_reply(operation, reply, hints)))
@@ -150,6 +161,28 @@ class _Attachment:
             self._gateway.node.submit(again, self)
         if answers:
             self._sink.deliver(answers)
+
+    def _answers_later(self, call: Call, transaction: Transaction, reply: Reply) -> bool:
+        """Leaves the answer to a transaction with large results to a later turn of the event loop, and returns whether it did.
+
+        Reading the values has taken much of this turn. They count as unfinished meanwhile, and wait only if there is room.
+        """
+        gateway = self._gateway
+        size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
+        if size <= LARGE_RESULTS_BYTES or gateway.unfinished.bytes + size > gateway.settings.unfinished_bytes_max:
+            return False
+
+        def answer() -> None:
+            gateway.unfinished.bytes -= size
+            self._answer(call, self._transaction_reply(call, transaction, reply))
+
+        gateway.unfinished.bytes += size
+        gateway.budget.defer(answer)
+        return True
+
+    def _transaction_reply(self, call: Call, transaction: Transaction, reply: Reply) -> bytes:
+        hints, values_max = self._gateway.routes.hint, self._gateway.settings.batch_reply_bytes_max
+        return transaction_reply(transaction, reply, hints, call.peer, values_max=values_max)
 
     def _single(self, call: Call, single: Translation, deadline_ns: int) -> None:
         gateway = self._gateway

@@ -1,11 +1,15 @@
 """Every answer fits a gRPC client that set nothing, and what took effect is never told as refused."""
 
+from dataclasses import replace
+
 import pytest
 from google.protobuf.message import Message
 
 from raftcache.edge.handlers import NO_DEADLINE, Call
+from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.kv_service import KvService
 from raftcache.gateway.replies import REPLY_BYTES_DEFAULT, reply_bytes_max
+from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 from tests.gateway.memory_node import CollectingSink, MemoryNode, NobodyPeer
 from tests.gateway.test_kv_service import get_item, put_item
@@ -54,6 +58,22 @@ def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str |
         assert len(data) <= REPLY_BYTES_DEFAULT
         assert [("OUTCOME_UNKNOWN", False)] == [(error.reason, error.definite) for error in left_out]
         assert VALUE == answer.results[0].get.entry.value
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_room: bool) -> None:
+    """They are counted while they wait. Without room for them the answer is given at once, so that memory stays bounded."""
+    caller, later = Caller(dict.fromkeys(TAKES_MORE, str(32 << 20))), []
+    gateway = caller.node.gateway(GatewaySettings(unfinished_bytes_max=(64 if has_room else 4) << 20))
+    gateway = replace(gateway, budget=SharedBudget(gateway.clock, later.append))
+    request = kv_pb2.TransactionRequest(then=[*map(get_item, KEYS * 2)]).SerializeToString()
+    submit = KvService(gateway).attach(caller.sink)
+    submit([Call("/raftcache.v1.KvService/Transaction", request, NO_DEADLINE, caller.peer, 99)])
+    assert (has_room, has_room) == (99 not in caller.sink.answers, gateway.unfinished.bytes > 0)
+    while later:
+        later.pop(0)()
+    answer = kv_pb2.TransactionResponse.FromString(caller.sink.answers[99])
+    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in answer.results], gateway.unfinished.bytes)
 
 
 def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
