@@ -1,7 +1,7 @@
 """Requests on their way: routed, forwarded, parked, refused; each gets exactly one reply, and nothing is counted for ever."""
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -17,7 +17,6 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
-from raftcache.kv.key_table import KeyTable
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import (
     Command,
@@ -1131,10 +1130,7 @@ def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_directory_
         assert isinstance(asked.result, WriteResult)
 
 
-@pytest.mark.interpreted
-def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directory(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directory() -> None:
     """A slot that has moved: the request is sent again by the slot, not to the shard that refused it."""
     nodes = Nodes(1, shards=2)
     with at_end_nothing_in_flight(nodes):
@@ -1143,17 +1139,8 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directo
         slot = slot_of(b"k")
         old = node.engine.owner(slot)
         new = ShardId(3 - old)
-        apply = KeyTable.write
-
-        def moved(
-            self: KeyTable, keys: Sequence[bytes], values: Sequence[bytes], namespace: int, **options: bool
-        ) -> list[int]:
-            if self is node.engine.local(old).machine._keys:
-                return list(range(len(keys)))
-            self.owned = b"\1" * 16384
-            return apply(self, keys, values, namespace, **options)
-
-        monkeypatch.setattr(KeyTable, "write", moved)
+        node.engine.local(old).machine.table.own(())
+        node.engine.local(new).machine.table.own([(slot, slot + 1)])
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
         directory = node.engine.directory

@@ -22,7 +22,7 @@ from typing import Any
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
 from raftcache.kv import layout, leases, sessions
-from raftcache.kv.key_table import KeyTable
+from raftcache.kv.key_table import NO_PAUSE, KeyTable
 from raftcache.kv.lifetime import Lifetime
 from raftcache.kv.machine import Machine
 from raftcache.kv.operations import SessionStamp
@@ -699,13 +699,16 @@ def writes_untold(patch: Patches) -> None:
         lifetimes: list[Lifetime],
         together: bool = False,
         slots: Sequence[Slot] | None = None,
-    ) -> list[int]:
+        pause_at: int = NO_PAUSE,
+    ) -> int:
         changes = self.changes
         if together:
             self.changes = None
-        refused = original(self, keys, values, namespace, lifetimes=lifetimes, together=together, slots=slots)
+        written = original(
+            self, keys, values, namespace, lifetimes=lifetimes, together=together, slots=slots, pause_at=pause_at
+        )
         self.changes = changes
-        return refused
+        return written
 
     patch.set(KeyTable, "write", write)
 
