@@ -145,7 +145,9 @@ class Parser:
         """Returns the next `size` bytes, which must have arrived. They are copied only once, however many reads they span."""
         parts: list[bytes] = []
         while True:
-            parts.append(self._buffer[self._at : self._at + size])
+            # Compiled code copies a slice even if it is the whole buffer.
+            whole = not self._at and len(self._buffer) <= size
+            parts.append(self._buffer if whole else self._buffer[self._at : self._at + size])
             self._at += len(parts[-1])
             size -= len(parts[-1])
             if not size:
