@@ -183,8 +183,8 @@ test-native: NATIVE := 1
 test-native: native-tree $(EXAMPLES_NODE)
 	@for each in $(EXAMPLES_NODE:/.installed=); do [ ! -d $$each ] || ln -sfnT $(CURDIR)/$$each $(NATIVE_TREE)/$$each; done
 	@echo "test-native: the same seeds must give the same traces as the interpreted build"
-	@interpreted=$$($(BIN)/python -m tests.simulation $(NATIVE_SEEDS)); compiled=$$($(RUN) -m tests.simulation $(NATIVE_SEEDS)); \
-		diff <(echo "$$interpreted") <(echo "$$compiled")
+	@$(BIN)/python -m tests.simulation $(NATIVE_SEEDS) >build/traces & compiled=$$($(RUN) -m tests.simulation $(NATIVE_SEEDS)); \
+		wait $$!; diff build/traces <(echo "$$compiled")
 	$(RUN) $(PYTEST) -m "not long and not interpreted" $(addprefix --ignore=,$(TESTS_OF_SOURCES)) $(PYTEST_ARGS)
 	$(JEPSEN) run $(RUNS) --minutes 1 --seed 1 --workload register,counter,bank --nemesis kill-leader,partition-leader,failpoint
 
