@@ -182,6 +182,7 @@ def no_fsync(patch: Patches) -> None:
 @_bug("records are served without looking at their checksums", "LMDB by itself", "tests")
 def records_without_checksums(patch: Patches) -> None:
     patch.set(layout, "unseal", lambda record_key, record: record[: -layout.HASH_BYTES])
+    patch.set(layout, "is_sealed", lambda record_key, record: True)
 
 
 @_bug("checkpoints are published without being synced", "rename before fsync")
@@ -203,7 +204,7 @@ def log_without_checksums(patch: Patches) -> None:
         checked = original(content, offset, seed, base)
         if checked is not None or offset + wal_format.BATCH_HEADER_BYTES > len(content):
             return checked
-        crc, magic, length, previous, sequence, synced = wal_format._BATCH_HEADER.unpack_from(content, offset)
+        crc, magic, length, previous, sequence, synced, _, _ = wal_format._BATCH_HEADER.unpack_from(content, offset)
         end = offset + wal_format.BATCH_HEADER_BYTES + length
         if magic != wal_format.BATCH_MAGIC or end > len(content):
             return None
