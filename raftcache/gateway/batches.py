@@ -60,7 +60,10 @@ class Batch:
         """The largest answer that the caller receives."""
 
     def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: Hints) -> None:
-        """Serialises the result at `position` now, so that a large answer is not serialised in one turn of the event loop."""
+        """Serialises the result of the batch's operation number `position`, and stores the bytes in `serialised`.
+
+        Doing this as each result arrives spreads the work for a large response over several event loop iterations.
+        """
         alone = type(self.response)()
         fill_result(alone.results.add(), operation, reply, hints)
         self.serialised[position] = alone.SerializeToString()

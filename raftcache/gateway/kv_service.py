@@ -163,9 +163,10 @@ class _Attachment:
             self._sink.deliver(answers)
 
     def _answers_later(self, call: Call, transaction: Transaction, reply: Reply) -> bool:
-        """Leaves the answer to a transaction with large results to a later turn of the event loop, and returns whether it did.
+        """Schedules the response to a transaction with large results for a later event loop iteration, and returns
+        whether it did. If it returns False, the caller must respond now.
 
-        Reading the values has taken much of this turn. They count as unfinished meanwhile, and wait only if there is room.
+        The waiting results count against `limits.in_flight_bytes_max`. Results that do not fit are not postponed.
         """
         gateway = self._gateway
         size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)

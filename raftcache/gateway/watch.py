@@ -72,8 +72,8 @@ class WatchStream:
         self._untaken_bytes = 0
         self._unsent: deque[Iterator[bytes]] = deque()
         """Responses that wait for a later turn of the event loop, in order. Each is encoded when it is asked for."""
-        self._then: Callable[[], None] | None = None
-        """Ends the stream once those are sent."""
+        self._finish_when_sent: Callable[[], None] | None = None
+        """The call that ends the stream, if it was asked to end while responses were still queued in `_unsent`."""
         self._full = False
         """From `UNTAKEN_BYTES_MAX` until half of it is taken."""
         self._half_closed = False
@@ -95,7 +95,7 @@ class WatchStream:
         """Takes requests."""
         try:
             for data in messages:
-                if not (self._over or self._then):
+                if not (self._over or self._finish_when_sent):
                     self._take(parse(watch_pb2.WatchRequest.FromString, data))
         except InvalidRequest as error:
             self._finish(error)
@@ -132,11 +132,14 @@ class WatchStream:
             self._watches().for_each(watchers, self._watches().end)
 
     def send(self, response: watch_pb2.WatchResponse) -> None:
-        """Sends one response, behind those that wait."""
+        """Sends one response to the watch client. If earlier responses are still queued, it is queued after them."""
         self.send_all(iter([response.SerializeToString()]))
 
     def send_all(self, responses: Iterator[bytes]) -> None:
-        """Sends serialised responses, behind those that wait. After a large one, the next may wait for a later turn."""
+        """Sends serialised responses to the watch client, after any that are still queued.
+
+        If the time budget is spent after a large response, the remaining ones are sent in a later event loop iteration.
+        """
         if not self._over:
             self._unsent.append(responses)
             if len(self._unsent) == 1:
@@ -156,8 +159,8 @@ class WatchStream:
             if len(data) >= UNTAKEN_BYTES_MAX and budget.spent():
                 budget.defer(self._send_unsent)
                 return
-        if self._then is not None:
-            self._then()
+        if self._finish_when_sent is not None:
+            self._finish_when_sent()
         self.sent(0)  # What the transport took while responses waited has not made room yet.
 
     def forget(self, watch_id: int) -> None:
@@ -201,7 +204,7 @@ class WatchStream:
 
     def _finish(self, error: RaftCacheError | None) -> None:
         if self._unsent:
-            self._then = self._then or partial(self._finish, error)
+            self._finish_when_sent = self._finish_when_sent or partial(self._finish, error)
         elif not self._over:
             self.cancel()
             self._sink.finish(None if error is None else refusal_of(error))
@@ -267,7 +270,9 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> Selection:
 
 
 def _encode_fragment(events: Events, previous: bool) -> None:
-    """Appends the next `FRAGMENT_BYTES` of the events to `events.encoded`, as the part of a response that all watchers share."""
+    """Serialises the next events that are not encoded yet, about `FRAGMENT_BYTES` of them, and appends the bytes to
+    `events.encoded`, where all watchers share them. With `previous`, each event includes the key's earlier value.
+    """
     response, size = watch_pb2.WatchResponse(shard=events.shard), 0
     while size < FRAGMENT_BYTES and events.encoded_changes < len(events.changes):
         change = events.changes[events.encoded_changes]

@@ -96,7 +96,7 @@ class ExpiryIndex:
         self._uncovered = [(namespace, data_prefix(namespace)) for namespace in namespaces]
         """What `extend` has still to read: namespaces, each from a record key on."""
         self.leased: dict[tuple[int, bytes], int] = {}
-        """The expiries of the keys that have a lease as well, by namespace and key."""
+        """Maps (namespace, key) to the expiry in milliseconds of shard time, for each key that has both a TTL and a lease."""
         self.added = 0
         """Keys that got a TTL and had none, since the state was loaded. Removal must keep up with them."""
 

@@ -269,7 +269,11 @@ class KeyTable:
     def put(
         self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot], pause_at: int
     ) -> int:
-        """Writes plain puts with one fixed TTL, each at a revision of its own. Returns how many it wrote; see `write`."""
+        """Writes unconditional puts that share one TTL, each at its own revision, and returns how many it wrote.
+
+        It returns early once the work counter `work_bytes` has reached `pause_at`, or after a put has found an expired
+        lease, which the caller must first end by running `rest`. Raises: `Corruption`, `UnsupportedVersion`.
+        """
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
         return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
 

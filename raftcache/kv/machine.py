@@ -113,7 +113,7 @@ STORE_PAGES = 6
 STORE_SESSIONS = 16
 """The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
 PUTS_AT_ONCE: Final = 64
-"""Puts for which the quota is checked, and whose records are prefetched, together."""
+"""The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
 """A command that can be interrupted, which is the end of leases, does at least so much work before each pause."""
 
@@ -407,7 +407,9 @@ class Machine:
             position += 1
 
     def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
-        """Does the work that a command has left in `KeyTable.rest`, and yields whenever the work limit is reached."""
+        """Removes the keys of the leases that a command has ended, by running the generator `rest`. It yields whenever
+        the current step of apply has done enough work.
+        """
         keys = self._keys
         begun_bytes = keys.work_bytes
         for _ in rest:

@@ -112,7 +112,10 @@ class Sender:
         self._on_end(stream)
 
     def respond_in_chunks(self, stream: Stream, shape: ResponseShape, chunks: list[bytes]) -> None:
-        """Sends or queues a whole response whose body is `chunks`, one behind the other."""
+        """Sends a complete HTTP/2 response (headers, body and trailers) whose body is the concatenation of `chunks`.
+
+        The chunks are not joined first. Whatever flow control does not allow yet is queued.
+        """
         self.send_headers(stream, shape.head)
         self.send_data(stream, chunks)
         self.end(stream, shape.trailers)

@@ -91,7 +91,9 @@ def array_in_steps(replies: list[bytes]) -> Steps:
 
 
 def clear_in_steps(items: list[Any]) -> Steps:
-    """Empties a list, and yields after every few items. Freeing 200,000 commands at once would take 100 ms."""
+    """Empties `items` a few at a time, and yields in between so that the event loop can serve other clients. Freeing
+    200,000 queued commands at once would take 100 ms.
+    """
     while items:
         del items[-AT_ONCE_MAX:]
         yield
