@@ -114,8 +114,8 @@ $(UV): | setup
 	@$(BIN)/python -m venv .venv-lock && .venv-lock/bin/python -m pip install --quiet --disable-pip-version-check 'uv>=0.9,<1'
 upgrade: $(UV)
 	@$(COMPILE) --extra dev pyproject.toml -o requirements/dev.txt
-	@$(COMPILE) --extra server --extra lua --extra otlp pyproject.toml -c requirements/dev.txt -o requirements/server.txt
-	@for group in s3 kubernetes redis; do $(COMPILE) --group $$group -c requirements/dev.txt -o requirements/$$group.txt; done
+	@$(COMPILE) --extra server --extra lua --extra otlp --extra redis pyproject.toml -c requirements/dev.txt -o requirements/server.txt
+	@for group in s3 kubernetes redis mutants plots; do $(COMPILE) --group $$group -c requirements/dev.txt -o requirements/$$group.txt; done
 	@for group in fuzz proto; do $(COMPILE) --group $$group -o requirements/$$group.txt; done
 	@for each in nodejs redis/express; do (cd examples/$$each && npm install --package-lock-only --silent --no-audit --no-fund); done
 	@git diff --stat -- requirements examples
