@@ -144,7 +144,7 @@ native-tree: setup
 	@$(if $(RUN_NATIVE),$(MAKE) --no-print-directory native)
 	@$(if $(RUN_NATIVE),$(COPY_TREE))
 
-$(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(wildcard raftcache/*.py raftcache/*/*.py raftcache/*/*/*.py)
+$(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(shell find raftcache -name "*.py")
 	@echo '#include <Python.h>' | $${CC:-gcc} -E $$($(BIN)/python -c 'import sysconfig; print("-I" + sysconfig.get_path("include"))') - >/dev/null || \
 		{ echo "native: no C compiler, or no headers of this Python. Debian/Ubuntu: apt install gcc python3-dev" >&2; exit 1; }
 	@echo "native: compiling takes about five minutes of CPU time, on all cores"
@@ -174,7 +174,7 @@ examples/%/node_modules/.installed: examples/%/package-lock.json
 
 PYTEST := -m pytest -q -n 2 --dist loadgroup
 # These read the sources and the documents, which are the same for both builds.
-TESTS_OF_SOURCES := tests/test_project.py tests/test_docs.py tests/deploy/test_spell_out.py tests/mutants
+TESTS_OF_SOURCES := tests/project/test_rules.py tests/project/test_docs.py tests/deploy/test_spell_out.py tests/mutants
 
 test: setup $(EXAMPLES_NODE)
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
@@ -208,12 +208,12 @@ other-python: setup
 		fi; \
 	done; \
 	echo "NOT TESTED on a second Python: this machine has none of 3.11 to 3.14 but $$mine"
-OTHER_PYTHON_TESTS := tests/kv tests/transport tests/gateway tests/edge tests/telemetry tests/config \
-	tests/simulation/test_simulation.py tests/client/test_cached_keys.py tests/cli/test_dev.py
+OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc tests/net tests/telemetry tests/config \
+	tests/simulation/seeds/test_simulation.py tests/client/caching/test_cache_keys.py tests/cli/dev/test_dev.py
 
 conformance: setup $(EXAMPLES_NODE)
-	$(BIN)/python -m pytest -q tests/edge/test_conformance.py tests/edge/test_fronts.py tests/edge/test_rfc9113.py \
-		tests/edge/test_python_client.py tests/edge/test_nodejs_example.py $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -q tests/gateway/grpc/server/test_conformance.py tests/gateway/grpc/server/test_servers.py tests/gateway/grpc/server/test_rfc9113.py \
+		tests/gateway/grpc/server/test_python_client.py tests/gateway/grpc/server/test_nodejs_example.py $(PYTEST_ARGS)
 
 # Users of Redis have an environment of their own: their tests bring plugins of pytest that ours must not meet.
 .venv-redis/.installed: requirements/redis.txt | setup
@@ -242,7 +242,7 @@ format: setup
 	$(BIN)/ruff format .
 
 types: setup
-	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py tests/client/typed_program.py
+	$(BIN)/mypy --strict raftcache jepsen-style/faults deploy/*.py proto/client_methods.py docs/generate.py tests/framework/client/typed_program.py
 
 contracts: setup
 	$(BIN)/lint-imports --no-logo
@@ -266,7 +266,7 @@ demo: native-tree
 	$(RUN) examples/demo.py
 
 # Of this tree in either case: the copy that is compiled is thrown away with the next one. BENCH_ARGS passes arguments on.
-BENCH = $(RUN) benchmarks/run.py --output $(CURDIR)/benchmarks/results/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
+BENCH = $(RUN) -m benchmarks.run --output $(CURDIR)/benchmarks/results/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
 
 # make bench                          all parts but the long ones, three runs; BENCH_ARGS="--runs 5 --only one-key"
 bench: native-tree
@@ -333,15 +333,15 @@ power-cuts: native-tree
 	$(CAMPAIGN)
 
 # make fuzz                            a minute of coverage-guided fuzzing, shared between all targets
-# make fuzz MINUTES=60 TARGET="frames peer"    for long runs, and of these targets alone (tests/edge/fuzz/targets.py has them)
+# make fuzz MINUTES=60 TARGET="frames peer"    for long runs, and of these targets alone (tests/fuzz/targets.py has them)
 # make fuzz COVERAGE=1                   what of edge/ and wire/ the corpora reach, branch by branch; fuzzes nothing
 fuzz: setup
 ifdef COVERAGE
-	$(BIN)/python -m coverage run --branch --include='raftcache/edge/*,raftcache/wire/*' --data-file=.coverage.fuzz -m tests.edge.fuzz replay $(TARGET)
+	$(BIN)/python -m coverage run --branch --include='raftcache/gateway/grpc/server/*,raftcache/net/http2/*' --data-file=.coverage.fuzz -m tests.fuzz replay $(TARGET)
 	$(BIN)/python -m coverage report --data-file=.coverage.fuzz
 else
 	$(PIP) install --require-hashes -r requirements/fuzz.txt
-	$(BIN)/python -m tests.edge.fuzz run --minutes $(or $(MINUTES),1) $(TARGET)
+	$(BIN)/python -m tests.fuzz run --minutes $(or $(MINUTES),1) $(TARGET)
 endif
 
 clean:

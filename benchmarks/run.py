@@ -1,4 +1,4 @@
-"""The benchmark: `make bench`, or `python benchmarks/run.py --help`.
+"""The benchmark: `make bench`, or `python -m benchmarks.run --help`.
 
 Compares a cluster of three raftcache nodes with a fresh cluster of three etcd members on this machine, one alive at a time,
 with all load generators on the same processors and all data on the same disk. Ratios are what counts: figures of one machine
@@ -23,31 +23,31 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 
-TOP = Path(__file__).resolve().parents[1]
-# Run as a program this directory is on the path, and not the repository with `benchmarks` and `tests`.
-sys.path.insert(0, str(TOP))
-
-from benchmarks import (  # noqa: E402
+from benchmarks.cpu import request_costs
+from benchmarks.load import h2load
+from benchmarks.measure import (
+    machine,
+    systems,
+)
+from benchmarks.measure.measurement import Measurement, summarise
+from benchmarks.measure.systems import etcd_cluster, etcd_installed, raftcache_cluster
+from benchmarks.report import (
+    plots,
+    tables,
+    targets,
+)
+from benchmarks.suite import (
     clients,
     failures,
     footprint,
     growth,
-    h2load,
     lag,
-    machine,
-    openloop,
-    plots,
-    report,
-    request_costs,
+    open_loop,
     routing,
     soak,
-    systems,
     throughput,
-    wanted,
 )
-from benchmarks.measurement import Measurement, summarise  # noqa: E402
-from benchmarks.systems import etcd_cluster, etcd_installed, raftcache_cluster  # noqa: E402
-from benchmarks.throughput import Plan  # noqa: E402
+from benchmarks.suite.throughput import Plan
 
 EXIT_PROBLEMS = 1
 EXIT_SKIPPED = 3
@@ -74,6 +74,7 @@ SHARDS = (1, 16, 64)
 IDLE_SHARDS = 64
 IDLE_SECONDS = 20.0
 KILLS = 20
+TOP = Path(__file__).resolve().parents[1]
 STOPS = 5
 LAG_SECONDS = 120.0
 """Long enough for some checkpoints, and for 2,000 probes of the event loop on each node."""
@@ -101,7 +102,7 @@ class Bench:
         self.options = options
         self.scratch = scratch
         self.measurements: list[Measurement] = []
-        self.absolute = wanted.Absolute()
+        self.absolute = targets.Absolute()
         self.failed: list[str] = []
         """Parts that ended with an exception."""
         self.compared = etcd_installed() and h2load.installed()
@@ -211,7 +212,7 @@ class Bench:
 
     def _openloop(self) -> None:
         if self.compared:
-            self._compare(openloop.curve, 1)
+            self._compare(open_loop.curve, 1)
 
     def _sizes(self) -> None:
         deadline = time.monotonic() + growth.SECONDS_MAX
@@ -275,14 +276,14 @@ class Bench:
         """Prints and writes the results; returns the exit status."""
         summaries = summarise(self.measurements)
         self.absolute.soak = soak.growth(self.measurements)
-        verdicts = wanted.verdicts(summaries, self.absolute, front=self.options.front)
-        problems = report.problems_of(self.measurements) + self.failed
+        verdicts = targets.verdicts(summaries, self.absolute, front=self.options.front)
+        problems = tables.problems_of(self.measurements) + self.failed
         if summaries:
-            say("\n" + report.throughput_table(summaries))
-            beside = report.client_table(summaries)
+            say("\n" + tables.throughput_table(summaries))
+            beside = tables.client_table(summaries)
             if beside:
                 say("\nThe Python client beside gRPC's with the generated stubs, on the same server:\n" + beside)
-            beside = report.loader_table(summaries)
+            beside = tables.loader_table(summaries)
             if beside:
                 say("\nOur loader beside h2load, the same request:\n" + beside)
             say(
@@ -290,7 +291,7 @@ class Bench:
                 "\ngets by the bytes of data in its answers and one read of a real client. The loader reads every status."
             )
         if verdicts:
-            say("\n" + report.verdict_table(verdicts))
+            say("\n" + tables.verdict_table(verdicts))
         if self.absolute.sizes_skipped:
             say("\nNot measured:\n" + "\n".join(f"- {each}" for each in self.absolute.sizes_skipped))
         if problems:
@@ -359,7 +360,7 @@ def parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--minutes", type=int, default=SOAK_MINUTES, help=f"of the soak (default {SOAK_MINUTES})")
     parser.add_argument(
-        "--front", choices=tuple(wanted.RATIOS_WANTED), default="http2", help="of our nodes (default http2)"
+        "--front", choices=tuple(targets.RATIOS_WANTED), default="http2", help="of our nodes (default http2)"
     )
     parser.add_argument(
         "--directory", type=Path, default=TOP / "build", help="where clusters keep their data; must be a real disk"

@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 
 import raftcache
-from tests.support.browser import PICTURES, chromium
-from tests.support.cluster import running
+from tests.framework.processes.browser import PICTURES, chromium
+from tests.framework.processes.cluster import running
 
 KEYS = ["config:flags", "product:1042", "rate:api", "feed:front-page", *(f"user:{37 * n}" for n in range(30, 3000))]
 

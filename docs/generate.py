@@ -4,7 +4,7 @@ Python reference          signatures and docstrings of what `raftcache` exports
 gRPC and admin reference  comments of the .proto files
 metrics and events        their tables in `raftcache/telemetry/names.py`
 alerts and dashboard      the same tables, by `deploy/monitoring/`
-figures                   one committed benchmark run (`benchmarks/published.py`)
+figures                   one committed benchmark run (`benchmarks/report/published.py`)
 table of faults           the committed campaigns (`jepsen-style/results/`)
 """
 
@@ -23,7 +23,7 @@ TOP = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TOP), str(TOP / "jepsen-style")]
 
 import raftcache  # noqa: E402
-from benchmarks import published  # noqa: E402
+from benchmarks.report import published  # noqa: E402
 from deploy.monitoring.alerts import ALERTS, rules  # noqa: E402
 from deploy.monitoring.dashboard import dashboard  # noqa: E402
 from faults.campaigns import results  # noqa: E402

@@ -9,8 +9,8 @@ from importlib import import_module
 
 _HOMES = {
     "raftcache.client.async_client": ("AsyncClient",),
-    "raftcache.client.caching": ("cached",),
-    "raftcache.client.errors": (
+    "raftcache.client.caching.decorator": ("cached",),
+    "raftcache.client.model.errors": (
         "AmbiguousResult",
         "ClientClosed",
         "ConditionFailed",
@@ -18,18 +18,18 @@ _HOMES = {
         "LockHeld",
         "LockLost",
     ),
-    "raftcache.client.holding": ("AsyncElection", "AsyncLeaseContext", "Election", "LeaseContext"),
-    "raftcache.client.leases": ("Lease", "Lock"),
-    "raftcache.client.ops": ("Operation",),
-    "raftcache.client.options": ("Tls",),
+    "raftcache.client.lock_contexts": ("AsyncElection", "AsyncLeaseContext", "Election", "LeaseContext"),
+    "raftcache.client.flows.leases": ("Lease", "Lock"),
+    "raftcache.client.model.ops": ("Operation",),
+    "raftcache.client.model.options": ("Tls",),
     "raftcache.client.pipelines": ("AsyncPipeline", "Pipeline"),
-    "raftcache.client.results": (
+    "raftcache.client.model.results": (
         *("Guard", "Holder", "LeaseInfo"),
         *("CasResult", "DeleteResult", "Entry", "NodeInfo", "Pong", "PutResult", "ShardInfo", "ShardMap", "TxnResult"),
     ),
     "raftcache.client.sync_client": ("Client",),
     "raftcache.client.watch": ("AsyncWatch", "Event", "Watch"),
-    "raftcache.client.when": ("Condition",),
+    "raftcache.client.model.when": ("Condition",),
     "raftcache.errors": (
         *(
             "BatchTooLarge",
@@ -57,7 +57,7 @@ def __getattr__(name: str) -> object:
     """Imports what is asked for, and keeps it."""
     found: object
     if name in ("codecs", "ops", "when"):
-        found = import_module(f"raftcache.client.{name}")
+        found = import_module(f"raftcache.client.model.{name}")
     elif name == "__version__":
         found = import_module("raftcache.version").VERSION
     else:

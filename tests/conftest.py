@@ -20,7 +20,7 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from raftcache.version import BUILD
-from tests.support.releases import NEXT_LEVEL
+from tests.framework.processes.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
 settings.register_profile("quick", settings.get_profile("default"), max_examples=25)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget, TimeBudget, WorkBudget
-from tests.simulation.clock import ManualClock
+from tests.framework.fakes.clock import ManualClock
 
 
 class Port:

@@ -11,13 +11,14 @@ from pathlib import Path
 
 import uvloop
 
-from faults import doctor, matrix, namespace
+from faults import doctor, matrix
 from faults.campaigns.conduct import conduct
 from faults.campaigns.results import PUBLISHED
 from faults.campaigns.rounds import CAMPAIGNS
 from faults.nemeses import NEMESES
-from faults.processes import PACKAGE_ROOT
 from faults.runner import CHAOS, FRONTS, NONE
+from faults.system import namespace
+from faults.system.processes import PACKAGE_ROOT
 from faults.workloads import WORKLOADS
 from raftcache.version import BUILD
 

@@ -28,7 +28,7 @@ from redis.exceptions import OutOfMemoryError, RedisError, TryAgainError, WatchE
 
 from faults.history import Json, Op, Status
 from raftcache.admin.v1 import admin_pb2_grpc
-from raftcache.client.grpcio_pool import failure_of
+from raftcache.client.transport.grpcio_pool import failure_of
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 
 CALL_SECONDS = (0.5, 1.0, 2.5)

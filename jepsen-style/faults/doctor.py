@@ -7,9 +7,9 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from faults import namespace
-from faults.disks import DiskFailed, Loop, Thin
 from faults.nemeses import NEMESES
+from faults.system import namespace
+from faults.system.disks import DiskFailed, Loop, Thin
 
 
 def _root() -> str:

@@ -13,9 +13,9 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from faults.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, Place, contents, damage
-from faults.processes import Node
 from faults.scene import Scene
+from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, Place, contents, damage
+from faults.system.processes import Node
 
 SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
 """A pass every second, and a line for each: by default a small node waits half a minute between two."""

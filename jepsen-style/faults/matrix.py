@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from faults import doctor
-from faults.failpoints import ALL_POINTS, POINTS
 from faults.nemeses import NEMESES
 from faults.report.facts import RunFacts
 from faults.report.overview import Line, line_of, write_overview
 from faults.runner import CHAOS, NONE, Plan, outcome, run
+from faults.system.failpoints import ALL_POINTS, POINTS
 from faults.workloads import WORKLOADS
 from raftcache.version import BUILD
 

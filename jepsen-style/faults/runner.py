@@ -23,16 +23,16 @@ import uvloop
 
 from faults.checkers import Verdict, combine
 from faults.clients import Client, Gateway, Recorder
-from faults.cluster import REPLICAS, Cluster, ClusterUnavailable
-from faults.disks import DiskFailed
 from faults.history import Json, Op, write_history
 from faults.incident import MAPPED_FILE_DEATHS
 from faults.nemeses import NEMESES, Nemesis
-from faults.network import REDIS_CLIENTS
-from faults.processes import OrderFailed
 from faults.report import write_report
 from faults.report.facts import NemesisEvent, RunFacts, write_facts
 from faults.scene import Scene
+from faults.system.cluster import REPLICAS, Cluster, ClusterUnavailable
+from faults.system.disks import DiskFailed
+from faults.system.network import REDIS_CLIENTS
+from faults.system.processes import OrderFailed
 from faults.workloads import WORKLOADS
 from faults.workloads.workload import Workload
 from raftcache.v1 import kv_pb2

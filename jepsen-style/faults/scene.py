@@ -4,9 +4,9 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 
-from faults.cluster import Cluster
-from faults.network import Network
-from faults.processes import Node
+from faults.system.cluster import Cluster
+from faults.system.network import Network
+from faults.system.processes import Node
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from faults.campaigns import rounds
 from faults.campaigns.conduct import Campaign, Play, Stage, conduct
 from faults.campaigns.ledger import Ledger
 from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, Round, Trial
-from faults.damage import FLIP, HARD_STATE, LIVE, PARTS, WAYS, contents, damage, lmdb_spans
+from faults.system.damage import FLIP, HARD_STATE, LIVE, PARTS, WAYS, contents, damage, lmdb_spans
 
 SPARE = "log/03.wal"
 

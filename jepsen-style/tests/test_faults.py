@@ -5,13 +5,14 @@ import importlib
 import random
 from pathlib import Path
 
-from faults import doctor, failpoints
+from faults import doctor
 from faults.checkers import check_stale_reads
-from faults.cluster import Cluster
 from faults.history import Op
 from faults.matrix import Tally
 from faults.nemeses import NEMESES
 from faults.runner import FRONTS, Plan, Run, settings_of, without_lives
+from faults.system import failpoints
+from faults.system.cluster import Cluster
 from faults.workloads import WORKLOADS
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from faults.cluster import Cluster
 from faults.nemeses import NEMESES, partitions
-from faults.network import CLIENTS
-from faults.proxy import Conditions
 from faults.scene import Scene
+from faults.system.cluster import Cluster
+from faults.system.network import CLIENTS
+from faults.system.proxy import Conditions
 
 NODES = 5
 OF_LINKS = [name for name, each in NEMESES.items() if each.group == "network" and not each.needs]

@@ -8,8 +8,8 @@ from typing import cast
 
 import pytest
 
-from faults.network import CLIENTS, Network, worsen
-from faults.proxy import Link
+from faults.system.network import CLIENTS, Network, worsen
+from faults.system.proxy import Link
 
 SECONDS = 10.0
 """To wait for what must happen."""

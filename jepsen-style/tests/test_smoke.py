@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from faults.checkers.models import expectation
+from faults.checkers.linearizability.models import expectation
 from faults.history import read_history
 from faults.runner import Plan, outcome, run
 from faults.workloads.redis_lists import WAYS

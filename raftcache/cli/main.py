@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from raftcache.cli.exits import Exit, Failure
-from raftcache.cli.failures import failure_of
-from raftcache.cli.options import SHARED_OPTIONS
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.failures import failure_of
+from raftcache.cli.toolkit.options import SHARED_OPTIONS
 from raftcache.errors import RaftCacheError
 from raftcache.version import BUILD, VERSION
 
@@ -29,55 +29,58 @@ Table = dict[str, dict[str, tuple[str, str]]]
 
 COMMANDS: Table = {
     "Try it": {
-        "dev": ("raftcache.cli.dev:dev", "Start a cluster on this machine."),
+        "dev": ("raftcache.cli.dev.commands:dev", "Start a cluster on this machine."),
     },
     "Data": {
-        "get": ("raftcache.cli.data:get", "Read keys."),
-        "put": ("raftcache.cli.data:put", "Write one key."),
-        "del": ("raftcache.cli.data:delete", "Delete keys."),
-        "scan": ("raftcache.cli.scan:scan", "List keys and values, in key order."),
-        "del-range": ("raftcache.cli.ranges:delete_range", "Delete the keys with a prefix, or in a range."),
-        "random-key": ("raftcache.cli.ranges:random_key", "Show a random key."),
-        "watch": ("raftcache.cli.watch:watch", "Show the changes of keys as they happen."),
-        "cas": ("raftcache.cli.data:cas", "Replace a value if it is the expected one."),
-        "incr": ("raftcache.cli.data:incr", "Add to a number."),
-        "append": ("raftcache.cli.data:append", "Add bytes to the end of a value."),
-        "ttl": ("raftcache.cli.ttl:ttl", "Show how long a key has left to live."),
-        "touch": ("raftcache.cli.ttl:touch", "Give a key another TTL."),
-        "persist": ("raftcache.cli.ttl:persist", "Remove the TTL of a key."),
-        "export": ("raftcache.cli.json_lines:export", "Write keys as JSON lines."),
-        "import": ("raftcache.cli.json_lines:import_keys", "Read keys from JSON lines or Redis."),
+        "get": ("raftcache.cli.data.keys:get", "Read keys."),
+        "put": ("raftcache.cli.data.keys:put", "Write one key."),
+        "del": ("raftcache.cli.data.keys:delete", "Delete keys."),
+        "scan": ("raftcache.cli.data.scan:scan", "List keys and values, in key order."),
+        "del-range": ("raftcache.cli.data.ranges:delete_range", "Delete the keys with a prefix, or in a range."),
+        "random-key": ("raftcache.cli.data.ranges:random_key", "Show a random key."),
+        "watch": ("raftcache.cli.data.watch:watch", "Show the changes of keys as they happen."),
+        "cas": ("raftcache.cli.data.keys:cas", "Replace a value if it is the expected one."),
+        "incr": ("raftcache.cli.data.keys:incr", "Add to a number."),
+        "append": ("raftcache.cli.data.keys:append", "Add bytes to the end of a value."),
+        "ttl": ("raftcache.cli.data.ttl:ttl", "Show how long a key has left to live."),
+        "touch": ("raftcache.cli.data.ttl:touch", "Give a key another TTL."),
+        "persist": ("raftcache.cli.data.ttl:persist", "Remove the TTL of a key."),
+        "export": ("raftcache.cli.data.export_import:export", "Write keys as JSON lines."),
+        "import": ("raftcache.cli.data.export_import:import_keys", "Read keys from JSON lines or Redis."),
         "shell": ("raftcache.cli.shell:shell", "Run many commands in one process, with history and completion."),
-        "txn": ("raftcache.cli.transaction:txn", "Run a transaction: compare, then write, atomically."),
+        "txn": ("raftcache.cli.data.transaction:txn", "Run a transaction: compare, then write, atomically."),
     },
     "Coordination": {
-        "lease": ("raftcache.cli.lease:lease", "Grant, renew and revoke leases."),
-        "lock": ("raftcache.cli.lock:lock", "Run a program under a lock."),
+        "lease": ("raftcache.cli.data.lease:lease", "Grant, renew and revoke leases."),
+        "lock": ("raftcache.cli.data.lock:lock", "Run a program under a lock."),
     },
     "Cluster": {
-        "status": ("raftcache.cli.status:status", "Show the cluster and what is wrong with it."),
-        "events": ("raftcache.cli.events:events", "Show what has happened in the cluster, and why."),
-        "doctor": ("raftcache.cli.doctor:doctor", "Check settings, disks, clocks, ports and certificates."),
-        "support": ("raftcache.cli.support:support", "Collect what a bug report needs."),
-        "init": ("raftcache.cli.init:init", "Create a cluster from fresh nodes."),
-        "node": ("raftcache.cli.node:node", "List, add, drain, replace and remove nodes."),
-        "ops": ("raftcache.cli.ops:ops", "List, follow and cancel changes of the cluster."),
-        "shard": ("raftcache.cli.shard:shard", "List shards, locate keys, change replicas."),
-        "leader": ("raftcache.cli.leader:leader", "Transfer the leadership of shards."),
-        "cluster": ("raftcache.cli.cluster:cluster", "Change settings of the whole cluster."),
-        "namespace": ("raftcache.cli.namespace:namespace", "Create, change, list and drop namespaces."),
-        "backup": ("raftcache.cli.backup:backup", "Save, list, verify and restore backups."),
-        "upgrade": ("raftcache.cli.upgrade:upgrade", "Move all nodes to another release, host by host."),
-        "restart": ("raftcache.cli.upgrade:restart", "Restart all nodes, host by host."),
-        "bench": ("raftcache.cli.bench:bench", "Put load on a cluster and measure it."),
+        "status": ("raftcache.cli.cluster.status:status", "Show the cluster and what is wrong with it."),
+        "events": ("raftcache.cli.cluster.events:events", "Show what has happened in the cluster, and why."),
+        "doctor": ("raftcache.cli.doctor.commands:doctor", "Check settings, disks, clocks, ports and certificates."),
+        "support": ("raftcache.cli.doctor.support:support", "Collect what a bug report needs."),
+        "init": ("raftcache.cli.cluster.init:init", "Create a cluster from fresh nodes."),
+        "node": ("raftcache.cli.cluster.node:node", "List, add, drain, replace and remove nodes."),
+        "ops": ("raftcache.cli.cluster.jobs:ops", "List, follow and cancel changes of the cluster."),
+        "shard": ("raftcache.cli.cluster.shard:shard", "List shards, locate keys, change replicas."),
+        "leader": ("raftcache.cli.cluster.leader:leader", "Transfer the leadership of shards."),
+        "cluster": ("raftcache.cli.cluster.settings:cluster", "Change settings of the whole cluster."),
+        "namespace": ("raftcache.cli.cluster.namespace:namespace", "Create, change, list and drop namespaces."),
+        "backup": ("raftcache.cli.backup.commands:backup", "Save, list, verify and restore backups."),
+        "upgrade": ("raftcache.cli.upgrade.commands:upgrade", "Move all nodes to another release, host by host."),
+        "restart": ("raftcache.cli.upgrade.commands:restart", "Restart all nodes, host by host."),
+        "bench": ("raftcache.cli.data.bench:bench", "Put load on a cluster and measure it."),
     },
     "Node": {
-        "serve": ("raftcache.cli.serve:serve", "Run one node, or one for each core, until SIGTERM."),
-        "config": ("raftcache.cli.config:config", "Check, show and explain a node's settings."),
-        "recover": ("raftcache.cli.recover:recover", "Rescue the data of a cluster that has lost a majority for good."),
-        "verify": ("raftcache.cli.verify:verify", "Check a data directory for damage."),
-        "log": ("raftcache.cli.log:log", "Read the write-ahead log in a data directory."),
-        "certs": ("raftcache.cli.certs:certs", "Create certificates for TLS."),
+        "serve": ("raftcache.cli.server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
+        "config": ("raftcache.cli.server.config:config", "Check, show and explain a node's settings."),
+        "recover": (
+            "raftcache.cli.backup.recover:recover",
+            "Rescue the data of a cluster that has lost a majority for good.",
+        ),
+        "verify": ("raftcache.cli.server.verify:verify", "Check a data directory for damage."),
+        "log": ("raftcache.cli.server.wal:log", "Read the write-ahead log in a data directory."),
+        "certs": ("raftcache.cli.server.certs:certs", "Create certificates for TLS."),
     },
 }
 """Heading -> command -> where it is, and what it does."""

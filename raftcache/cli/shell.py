@@ -15,11 +15,11 @@ from pathlib import Path
 
 import click
 
-from raftcache.cli import data
-from raftcache.cli.dev_state import state_directory
-from raftcache.cli.exits import Exit
-from raftcache.cli.options import Target, keys_options
-from raftcache.cli.output import note, output_option
+from raftcache.cli.data import keys
+from raftcache.cli.toolkit.dev_state import state_directory
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.options import Target, keys_options
+from raftcache.cli.toolkit.output import note, output_option
 
 PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000
@@ -45,7 +45,7 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     """
     del target, output  # wrong options end the shell before its first command
     options = _given(ctx)
-    data.kept_clients = {}
+    keys.kept_clients = {}
     ctx.call_on_close(_stop_keeping)
     if sys.stdin is not None and sys.stdin.isatty():
         note("`help` lists the commands; Ctrl-D ends the shell")
@@ -64,8 +64,8 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
 
 
 def _stop_keeping() -> None:
-    data.close_kept_clients()
-    data.kept_clients = None
+    keys.close_kept_clients()
+    keys.kept_clients = None
 
 
 def _given(ctx: click.Context) -> list[str]:
@@ -104,7 +104,7 @@ def _run(line: str, options: list[str]) -> int:
             signal.signal(number, handler)
     if status:
         # It may be the cluster that is gone, and another one have its addresses.
-        data.close_kept_clients()
+        keys.close_kept_clients()
     return status
 
 

@@ -12,9 +12,9 @@
                blocking_transport | async_transport bytes, in the caller's thread | on its event loop
                   │
                   ▼
-               blocking_pool | http2_channel        connections, which share `connection_state`, `stream_state` and `redial`
+               blocking_pool | http2_channel        connections, which share `connection_state`, `stream_state` and `reconnect`
 
-`grpcio_transports` takes the place of the last two rows where gRPC's library is asked for. Pipelines (`pipelines`, `pipeline_state`)
+`grpcio_transport` takes the place of the last two rows where gRPC's library is asked for. Pipelines (`pipelines`, `pipeline_state`)
 and watches (`watch`, `watch_stream`) each have a stream on the same connections.
 
 Rules of this package:
@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftcache.client.async_client import AsyncClient
-    from raftcache.client.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
-    from raftcache.client.options import Tls
-    from raftcache.client.results import CasResult, DeleteResult, Entry, PutResult, TxnResult
+    from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
+    from raftcache.client.model.options import Tls
+    from raftcache.client.model.results import CasResult, DeleteResult, Entry, PutResult, TxnResult
     from raftcache.client.sync_client import Client
 
 __all__ = [

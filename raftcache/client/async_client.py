@@ -6,18 +6,18 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from raftcache.client.arguments import whole
 from raftcache.client.async_driver import AsyncDriver
-from raftcache.client.errors import ClientClosed
-from raftcache.client.expiry import Duration
 from raftcache.client.methods import AsyncMethods
-from raftcache.client.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
-from raftcache.client.results import EventKind
+from raftcache.client.model.arguments import whole
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.expiry import Duration
+from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
+from raftcache.client.model.results import EventKind
 
 if TYPE_CHECKING:
     # As in `sync_client`.
-    from raftcache.client.holding import AsyncElection, AsyncLeaseContext
-    from raftcache.client.leases import Lease, Lock
+    from raftcache.client.flows.leases import Lease, Lock
+    from raftcache.client.lock_contexts import AsyncElection, AsyncLeaseContext
     from raftcache.client.pipelines import AsyncPipeline
     from raftcache.client.watch import AsyncWatch
 
@@ -71,9 +71,10 @@ class AsyncClient(AsyncMethods, Configured):
         self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
     ) -> "AsyncLeaseContext[Lease[asyncio.Event]]":
         """See `Client.lease`; for `async with`."""
-        from raftcache.client import holding, leases
+        from raftcache.client import lock_contexts
+        from raftcache.client.flows import leases
 
-        return holding.AsyncLeaseContext(self._here, leases.lease_factory(key, ttl))
+        return lock_contexts.AsyncLeaseContext(self._here, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -84,13 +85,14 @@ class AsyncClient(AsyncMethods, Configured):
         value: str | bytes = b"",
     ) -> "AsyncLeaseContext[Lock[asyncio.Event]]":
         """See `Client.lock`; for `async with`."""
-        from raftcache.client import holding, leases
+        from raftcache.client import lock_contexts
+        from raftcache.client.flows import leases
 
-        return holding.AsyncLeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
+        return lock_contexts.AsyncLeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
 
     def election(self, name: str | bytes) -> "AsyncElection":
         """An election, to campaign in or to observe: see `Election`."""
-        from raftcache.client.holding import AsyncElection
+        from raftcache.client.lock_contexts import AsyncElection
 
         return AsyncElection(self._here, name)
 

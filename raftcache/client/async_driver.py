@@ -9,13 +9,8 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-from raftcache.client.async_transport import AsyncTransport
-from raftcache.client.errors import ClientClosed
-from raftcache.client.failure import overdue
-from raftcache.client.flows import close_sessions, run_operation
-from raftcache.client.ops import Operation
-from raftcache.client.options import Options
-from raftcache.client.steps import (
+from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.steps import (
     RECHECK_AFTER_SECONDS,
     RECHECK_EVERY_SECONDS,
     ClientCall,
@@ -24,7 +19,12 @@ from raftcache.client.steps import (
     Together,
     WaitFor,
 )
+from raftcache.client.flows.unary import close_sessions, run_operation
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.ops import Operation
+from raftcache.client.model.options import Options
 from raftcache.client.sync_driver import new_core
+from raftcache.client.transport.async_transport import AsyncTransport
 
 T = TypeVar("T")
 
@@ -120,7 +120,7 @@ class AsyncDriver:
 
 def _transport_class(options: Options) -> type[AsyncTransport]:
     if options.transport == "grpcio":
-        from raftcache.client.grpcio_transports import GrpcioAsyncTransport
+        from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
 
         return GrpcioAsyncTransport
     return AsyncTransport

@@ -16,16 +16,16 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
-from raftcache.client.calls import ping
-from raftcache.client.channels import MessageStream
-from raftcache.client.course import Core
-from raftcache.client.errors import ClientClosed
-from raftcache.client.failure import CallFailure, lost
+from raftcache.client.flows.calls import ping
+from raftcache.client.flows.failure import CallFailure, lost
+from raftcache.client.flows.pipeline_state import GRACE_SECONDS, F, PipelineState, Settled
+from raftcache.client.flows.retry import Core
+from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
-from raftcache.client.ops import PIPELINE, Operation
-from raftcache.client.pipeline_state import GRACE_SECONDS, F, PipelineState, Settled
-from raftcache.client.routes import NO_SHARD
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.ops import PIPELINE, Operation
 from raftcache.client.sync_driver import SyncDriver
+from raftcache.client.transport.channels import MessageStream
 from raftcache.v1.kv_pb2 import PipelineRequest, PipelineResponse
 
 T = TypeVar("T")

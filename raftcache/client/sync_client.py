@@ -6,19 +6,19 @@ from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from raftcache.client.arguments import whole
-from raftcache.client.blocking_transport import BlockingTransport
-from raftcache.client.errors import ClientClosed
-from raftcache.client.expiry import Duration
 from raftcache.client.methods import SyncMethods
-from raftcache.client.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
-from raftcache.client.results import Entry, EventKind
+from raftcache.client.model.arguments import whole
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.expiry import Duration
+from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
+from raftcache.client.model.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver, SyncTransport
+from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 
 if TYPE_CHECKING:
     # Imported by who uses it: a command of one key does not pay for it.
-    from raftcache.client.holding import Election, LeaseContext
-    from raftcache.client.leases import Lease, Lock
+    from raftcache.client.flows.leases import Lease, Lock
+    from raftcache.client.lock_contexts import Election, LeaseContext
     from raftcache.client.pipelines import Pipeline
     from raftcache.client.watch import Watch
 
@@ -71,9 +71,10 @@ class Client(SyncMethods, Configured):
 
     def lease(self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL) -> "LeaseContext[Lease[threading.Event]]":
         """A lease for keys in the slot of `key`, kept alive for a `with` block and revoked at its end: see `Lease`."""
-        from raftcache.client import holding, leases
+        from raftcache.client import lock_contexts
+        from raftcache.client.flows import leases
 
-        return holding.LeaseContext(self._here, leases.lease_factory(key, ttl))
+        return lock_contexts.LeaseContext(self._here, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -91,13 +92,14 @@ class Client(SyncMethods, Configured):
         Raises: `LockHeld` after `wait` seconds (0: at once; None: never), and at once if this thread holds the lock already;
         `LockLost` at the end of a block that lost it.
         """
-        from raftcache.client import holding, leases
+        from raftcache.client import lock_contexts
+        from raftcache.client.flows import leases
 
-        return holding.LeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
+        return lock_contexts.LeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
 
     def election(self, name: str | bytes) -> "Election":
         """An election, to campaign in or to observe: see `Election`."""
-        from raftcache.client.holding import Election
+        from raftcache.client.lock_contexts import Election
 
         return Election(self._here, name)
 
@@ -121,7 +123,7 @@ class Client(SyncMethods, Configured):
         """Yields the entries of `scan` one fetched page at a time. `raftcache export` needs this to know when each
         entry was read.
         """
-        from raftcache.client import calls
+        from raftcache.client.flows import calls
 
         driver = self._here()
         return map(driver.run, calls.scan(driver.core, prefix=prefix))
@@ -150,7 +152,7 @@ class Client(SyncMethods, Configured):
     def _new_transport(self) -> SyncTransport:
         # Imported where it is used: grpcio takes a while to import, and starts threads that survive no fork.
         if self._options.transport == "grpcio":
-            from raftcache.client.grpcio_transports import GrpcioTransport
+            from raftcache.client.transport.grpcio_transport import GrpcioTransport
 
             return GrpcioTransport(self._options)
         return BlockingTransport(self._options)

@@ -12,20 +12,20 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 
-from raftcache.client.course import Core
-from raftcache.client.failure import CallFailure
-from raftcache.client.flows import close_sessions, run_operation
-from raftcache.client.ops import Operation, Request, Response, StreamMethod
-from raftcache.client.options import Options
-from raftcache.client.sessions import WriteSessions
-from raftcache.client.steps import ClientCall, Flow, Pause, Together, WaitFor
+from raftcache.client.flows.failure import CallFailure
+from raftcache.client.flows.retry import Core
+from raftcache.client.flows.sessions import WriteSessions
+from raftcache.client.flows.steps import ClientCall, Flow, Pause, Together, WaitFor
+from raftcache.client.flows.unary import close_sessions, run_operation
+from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
+from raftcache.client.model.options import Options
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 
 T = TypeVar("T")
 
 RunFlow = Callable[[Flow[bool]], bool]
-"""Runs the flow that the `recheck` of a call has made, and returns its result."""
+"""Runs the flow that the `leader_check` of a call has made, and returns its result."""
 
 
 def new_core(options: Options, new_waiter: Callable[[], Any], cluster: str) -> Core:

@@ -9,18 +9,18 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from raftcache.client.async_driver import AsyncDriver
-from raftcache.client.calls import ping
-from raftcache.client.course import Core
-from raftcache.client.errors import ClientClosed
-from raftcache.client.keys import bounds_of, encode_key
-from raftcache.client.ops import entry_of
-from raftcache.client.results import Entry, EventKind
+from raftcache.client.flows.calls import ping
+from raftcache.client.flows.retry import Core
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.keys import bounds_of, encode_key
+from raftcache.client.model.ops import entry_of
+from raftcache.client.model.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream, SyncResumingStream
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest
-from raftcache.kv.position import Position
-from raftcache.kv.slots import slot_of
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.watch_position import Position
 from raftcache.v1 import watch_pb2
 
 _KINDS: Final[dict[watch_pb2.EventKind.ValueType, EventKind]] = {

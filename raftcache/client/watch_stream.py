@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.client.channels import Channels, MessageStream
-from raftcache.client.course import Core
-from raftcache.client.errors import ClientClosed
-from raftcache.client.failure import CallFailure, failure_of_detail, lost
-from raftcache.client.ops import SERVICE, StreamMethod
-from raftcache.client.routes import NO_SHARD
+from raftcache.client.flows.failure import CallFailure, failure_of_detail, lost
+from raftcache.client.flows.retry import Core
+from raftcache.client.flows.routes import NO_SHARD
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.sync_driver import SyncDriver, SyncMessageStream
+from raftcache.client.transport.channels import Channels, MessageStream
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Compacted, Unavailable
 from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse

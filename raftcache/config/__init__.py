@@ -1,7 +1,6 @@
 """The settings of a node: what they are (`settings`), where they come from (`load`), how they are shown (`show`)."""
 
 from raftcache.config.load import load, parse_assignment
-from raftcache.config.rules import check, is_loopback, is_wildcard, violations
 from raftcache.config.settings import (
     FRAME_OVERHEAD_BYTES,
     KEY_BYTES_CEILING,
@@ -19,6 +18,7 @@ from raftcache.config.settings import (
     Tls,
 )
 from raftcache.config.show import default, diff, effective, sample
+from raftcache.config.validation import check, is_loopback, is_wildcard, violations
 
 __all__ = [
     "FRAME_OVERHEAD_BYTES",

@@ -21,7 +21,6 @@ from dataclasses import MISSING, Field, asdict, dataclass, fields
 from pathlib import Path
 from typing import assert_never
 
-from raftcache.addresses import parse_address
 from raftcache.config.quantities import (
     DURATION_EXAMPLES,
     SIZE_EXAMPLES,
@@ -30,9 +29,10 @@ from raftcache.config.quantities import (
     parse_duration,
     parse_size,
 )
-from raftcache.config.rules import check
 from raftcache.config.settings import AUTO, Config, Kind, Setting
+from raftcache.config.validation import check
 from raftcache.errors import ConfigError
+from raftcache.net.addresses import parse_address
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
 

@@ -10,8 +10,8 @@ Node 1 keeps the directory and the peer address, so a single node becomes the fi
 
 from dataclasses import dataclass, fields, replace
 
-from raftcache.addresses import format_address, parse_address
 from raftcache.config.settings import Config, Listen, Storage
+from raftcache.net.addresses import format_address, parse_address
 
 NODES = "nodes"
 LOG_SEGMENTS_MIN = 8

@@ -6,7 +6,7 @@ Rules of this file:
   there, so that none of the three can differ from this file;
 - the description of a limit says where its number comes from;
 - settings are per node and may differ between nodes while a rolling restart is under way. What the state machine checks at
-  *apply* has to be equal on every replica, or replicas diverge: it takes the ceilings of `kv.limits`, never a setting.
+  *apply* has to be equal on every replica, or replicas diverge: it takes the ceilings of `statemachine.model.limits`, never a setting.
 
 Nothing here reads a file or an environment variable; that is `load.py`.
 """
@@ -28,7 +28,7 @@ VALUE_BYTES_CEILING = 16 * MIB
 TRANSACTION_OPERATIONS_CEILING = 1_024
 TRANSACTION_BYTES_CEILING = 32 * MIB
 SESSION_REPLY_BYTES_CEILING = 32 * MIB
-"""A transaction stands in one log entry, a session with its kept replies in one record. These five are `kv.limits`'
+"""A transaction stands in one log entry, a session with its kept replies in one record. These five are `statemachine.model.limits`'
 constants, which this layer cannot import; a test compares them."""
 
 MEMORY_BYTES_MIN = 256 * MIB

@@ -7,8 +7,8 @@ from elsewhere is protected by mutual TLS alone. The hook exists so that they ca
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from raftcache.edge.handlers import Peer
-from raftcache.kv.operations import Access
+from raftcache.gateway.grpc.server.handlers import Peer
+from raftcache.statemachine.operations import Access
 
 
 class Authorizer(Protocol):

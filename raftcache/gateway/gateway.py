@@ -4,7 +4,6 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
-from raftcache.edge.handlers import NO_DEADLINE, Peer
 from raftcache.errors import (
     BatchTooLarge,
     DeadlineExpired,
@@ -15,11 +14,12 @@ from raftcache.errors import (
     ValueTooLarge,
 )
 from raftcache.gateway.authorization import ALLOW_ALL, Authorizer
+from raftcache.gateway.grpc.kv.convert import Decoded
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
-from raftcache.gateway.translation import Decoded
-from raftcache.kv.limits import KvLimits
-from raftcache.kv.operations import Operation
-from raftcache.node.api import Request, Submit
+from raftcache.shard.request import Request, Submit
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.operations import Operation
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from raftcache.catalog.metadata import Directory
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
-from raftcache.kv.layout import DEFAULT_NAMESPACE
-from raftcache.node.directory import Directory
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 
 
 class Hint(NamedTuple):

@@ -24,22 +24,54 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.controller.balancer.balancer import Planning
+from raftcache.controller.balancer.load_reports import LoadReporter
+from raftcache.controller.job_runner import OpQueue
+from raftcache.controller.node_replacement import Successions
+from raftcache.controller.quota_allocator import Allotting
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
-from raftcache.node.agenda import Agenda
-from raftcache.node.allotting import Allotting
-from raftcache.node.answers import OnRequest, as_document, at_once
-from raftcache.node.api import ReplySink, Request
-from raftcache.node.backups import Backups
-from raftcache.node.checkpointing import Checkpointing
-from raftcache.node.comparison import Comparison
-from raftcache.node.directory import Directory, DirectoryNode
-from raftcache.node.directory_copy import DIRECTORY, DirectoryCopy
-from raftcache.node.disk_room import DiskRoom
-from raftcache.node.elections import report_role
-from raftcache.node.eviction import Evictions
-from raftcache.node.expiry import Expiry
-from raftcache.node.kinds import (
+from raftcache.raft.messages import (
+    Append,
+    Heartbeat,
+    HeartbeatReply,
+    InstallSnapshot,
+    Message,
+    Ready,
+    Role,
+    data_bytes_of,
+)
+from raftcache.shard.cache.clock_sync import Timekeeping
+from raftcache.shard.cache.eviction import Evictions
+from raftcache.shard.cache.expiry import Expiry
+from raftcache.shard.cache.namespace_gc import Purging
+from raftcache.shard.cache.namespace_usage import write_reports
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.election_events import report_role
+from raftcache.shard.raft_groups.leader_transfer import Leaderships
+from raftcache.shard.raft_groups.lifecycle import Lifecycle
+from raftcache.shard.raft_groups.log_reserve import Taken
+from raftcache.shard.raft_groups.log_writer import NodeLog
+from raftcache.shard.raft_groups.quiesce import Sleep
+from raftcache.shard.raft_groups.ready_queue import Agenda
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.reconcile.metadata_cache import DIRECTORY, DirectoryCopy
+from raftcache.shard.reconcile.reconciler import Reconciler
+from raftcache.shard.reconcile.replicated_document import SharedDocument
+from raftcache.shard.repair.consistency_check import Comparison
+from raftcache.shard.repair.log_refill import Limbo
+from raftcache.shard.repair.log_repair import LogRepair
+from raftcache.shard.repair.scrub import Scrub
+from raftcache.shard.replica.pending_requests import Requests
+from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.request import ReplySink, Request
+from raftcache.shard.routing.internal_proposals import OwnProposals
+from raftcache.shard.routing.router import Router
+from raftcache.shard.rpc.answers import OnRequest, as_document, at_once
+from raftcache.shard.rpc.kinds import (
     KIND_COMPARE,
     KIND_COPY,
     KIND_DIFFERS,
@@ -61,45 +93,13 @@ from raftcache.node.kinds import (
     KIND_WATCHED,
     KIND_WILLING,
 )
-from raftcache.node.last_room import Taken
-from raftcache.node.leaderships import Leaderships
-from raftcache.node.lifecycle import Lifecycle
-from raftcache.node.limbo import Limbo
-from raftcache.node.load_reports import LoadReporter
-from raftcache.node.log_repair import LogRepair
-from raftcache.node.namespace_reports import write_reports
-from raftcache.node.node_log import NodeLog
-from raftcache.node.op_queue import OpQueue
-from raftcache.node.own_proposals import OwnProposals
-from raftcache.node.places import Places
-from raftcache.node.planning import Planning
-from raftcache.node.purging import Purging
-from raftcache.node.reads import READ_BYTES_PER_TURN
-from raftcache.node.reconciler import Reconciler
-from raftcache.node.replica import Replica
-from raftcache.node.requests import Requests
-from raftcache.node.router import Router
-from raftcache.node.scrub import Scrub
-from raftcache.node.shared_document import SharedDocument
-from raftcache.node.sleep import Sleep
-from raftcache.node.snapshots import Snapshots
-from raftcache.node.state_upkeep import StateUpkeep
-from raftcache.node.succession import Successions
-from raftcache.node.surroundings import Surroundings
-from raftcache.node.timekeeping import Timekeeping
-from raftcache.node.watches import Watches
-from raftcache.raft.messages import (
-    Append,
-    Heartbeat,
-    HeartbeatReply,
-    InstallSnapshot,
-    Message,
-    Ready,
-    Role,
-    data_bytes_of,
-)
-from raftcache.storage.kept_files import KeptFiles
-from raftcache.storage.wal import Wal
+from raftcache.shard.state.backups import Backups
+from raftcache.shard.state.checkpoints import Checkpointing
+from raftcache.shard.state.flusher import StateUpkeep
+from raftcache.shard.state.snapshots import Snapshots
+from raftcache.shard.watch.hub import Watches
+from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.wal.wal import Wal
 from raftcache.time_budget import WorkBudget
 
 HOUSEKEEPING_TICKS = 10
@@ -242,7 +242,7 @@ class Engine:
         self.wal.close()
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `node.api.Submit`."""
+        """See `shard.request.Submit`."""
         self.router.submit(requests, sink)
         if self._closed:
             self.requests.flush()

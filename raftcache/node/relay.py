@@ -10,11 +10,11 @@ from typing import Final
 
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import NodeId, ShardId
-from raftcache.kv.result_codec import decode_outcome, encode_outcome
-from raftcache.node.answers import Respond
 from raftcache.node.engine import Engine
-from raftcache.node.kinds import KIND_RELAY
-from raftcache.node.surroundings import Surroundings
+from raftcache.shard.env import Surroundings
+from raftcache.shard.rpc.answers import Respond
+from raftcache.shard.rpc.kinds import KIND_RELAY
+from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 
 Done = Callable[[bytes | RaftCacheError], None]
 
@@ -55,7 +55,7 @@ class Relay:
     def time_of_day_ms(self, shard: ShardId) -> int:
         """The time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
 
-        It is the time by which this leader would judge a key that is to expire at a time of day (see `timekeeping`).
+        It is the time by which this leader would judge a key that is to expire at a time of day (see `clock_sync`).
 
         Raises: `Unavailable` unless this node leads the shard and has asked the voters in its term.
         """

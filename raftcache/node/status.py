@@ -9,18 +9,18 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from raftcache.catalog.changes.membership import failure_tolerance
+from raftcache.catalog.metadata import Directory, DirectoryShard
+from raftcache.catalog.settings import settings_as_text
+from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.node.admin_api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.node.cluster_changes import ReplicaChange
-from raftcache.node.cluster_settings import settings_as_text
-from raftcache.node.directory import Directory, DirectoryShard
+from raftcache.node.admin.health import find
+from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.engine import Engine
-from raftcache.node.membership import failure_tolerance
-from raftcache.node.problems import find
-from raftcache.node.replica import Replica
-from raftcache.node.settings import MS
 from raftcache.raft.messages import Role
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.settings import MS
 
 ROLE_NAMES = {
     Role.FOLLOWER: "follower",

@@ -53,7 +53,7 @@ from raftcache.raft.configuration import (
 )
 from raftcache.raft.configuration import check as check_configuration
 from raftcache.raft.log import LogReader, RaftLog
-from raftcache.raft.mending import LogEnd
+from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.messages import (
     Append,
     AppendReply,
@@ -640,7 +640,7 @@ class Raft:
             self.vote_floor = min(self.vote_floor, end)
 
     def mend(self, previous_term: Term, entries: list[Entry]) -> None:
-        """Takes entries from any replica, if they follow an entry of this log that has `previous_term`; see `mending`."""
+        """Takes entries from any replica, if they follow an entry of this log that has `previous_term`; see `log_repair`."""
         log, previous = self.log, Index(entries[0].index - 1)
         if not self.may_mend() or previous < log.commit or log.term(previous) != previous_term:
             return

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 
 from crc32c import crc32c
 
-from raftcache.storage.disk import Disk, write_file_atomically
+from raftcache.storage.fs.disk import Disk, write_file_atomically
 from raftcache.telemetry.journal import BYTES_MAX, Journal
 
 EVENTS_FILE = "events.log"

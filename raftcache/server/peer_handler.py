@@ -4,15 +4,15 @@ import contextlib
 from collections.abc import Callable
 from typing import NoReturn
 
-from raftcache.addresses import format_address, parse_address
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import Unavailable
 from raftcache.ids import NodeId, ShardId
+from raftcache.net.addresses import format_address, parse_address
 from raftcache.node.engine import Engine
-from raftcache.node.host import Host
-from raftcache.node.snapshots import Incoming
+from raftcache.node.node import Host
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.server.address_book import AddressBook, RunBlocking
+from raftcache.shard.state.snapshots import Incoming
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.transport.handshake import Address
 from raftcache.transport.local_node import Respond

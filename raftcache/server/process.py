@@ -25,53 +25,54 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from raftcache.addresses import format_address
+from raftcache.catalog.metadata import DirectoryNode
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
 from raftcache.config.processes import Seat
 from raftcache.config.settings import Config
-from raftcache.edge.health import Health
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.gateway.handlers import SERVICES
+from raftcache.gateway.grpc.server.health import Health
+from raftcache.gateway.grpc.services import SERVICES
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.node.answers import as_document
-from raftcache.node.directory import DirectoryNode
-from raftcache.node.event_copies import EventCopies
-from raftcache.node.host import Host
-from raftcache.node.hot_keys import KeySampler
-from raftcache.node.kinds import KIND_EXAMINE, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
-from raftcache.node.surroundings import Surroundings
-from raftcache.server import admin_http, open_files, systemd
-from raftcache.server.certificates import Certificates
-from raftcache.server.console.access import Access
-from raftcache.server.console.load import WINDOW_SECONDS, Recorder
-from raftcache.server.console.site import Console
-from raftcache.server.examination import Examination
-from raftcache.server.fronts import Fronts, fronts_of
-from raftcache.server.home import DiskHome, replaceable
-from raftcache.server.host_plan import members, usable_cores
-from raftcache.server.interpreter import require_assertions
-from raftcache.server.limits import engine_settings, fitted, kv_limits, peer_settings, wal_config
-from raftcache.server.listening import listening
+from raftcache.net.addresses import format_address
+from raftcache.node.admin.event_replication import EventCopies
+from raftcache.node.node import Host
+from raftcache.server.http import server
+from raftcache.server.http.console import Console
+from raftcache.server.http.console_access import Access
+from raftcache.server.http.console_load import WINDOW_SECONDS, Recorder
+from raftcache.server.http.readiness import checks
+from raftcache.server.listeners import Fronts, fronts_of
 from raftcache.server.loop import LoopScheduler, Ticker
-from raftcache.server.memory import Memory, map_large_blocks
-from raftcache.server.old_data import OldData
+from raftcache.server.metric_samples import sample
+from raftcache.server.node_files import DiskHome, replaceable
 from raftcache.server.peer_handler import HostHandler
-from raftcache.server.readiness import checks
-from raftcache.server.reporting import Reporting, open_reporting
-from raftcache.server.sampling import sample
+from raftcache.server.quarantine_gc import OldData
+from raftcache.server.settings import engine_settings, fitted, kv_limits, peer_settings, wal_config
+from raftcache.server.system import open_files, systemd
+from raftcache.server.system.bind import listening
+from raftcache.server.system.interpreter import require_assertions
+from raftcache.server.system.memory import Memory, map_large_blocks
+from raftcache.server.system.process_count import members, usable_cores
+from raftcache.server.system.tls_reload import Certificates
+from raftcache.server.system_facts import Examination
+from raftcache.server.telemetry import Reporting, open_reporting
+from raftcache.shard.env import Surroundings
+from raftcache.shard.routing.hot_keys import KeySampler
+from raftcache.shard.rpc.answers import as_document
+from raftcache.shard.rpc.kinds import KIND_EXAMINE, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.disk import OsDisk
-from raftcache.storage.lmdb_records import LmdbConfig
-from raftcache.storage.lmdb_state import lmdb_state_store
-from raftcache.storage.open_states import OpenStates
-from raftcache.storage.state import StateConfig, StateStore
+from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.lmdb.open_envs import OpenStates
+from raftcache.storage.lmdb.records import LmdbConfig
+from raftcache.storage.lmdb.state import lmdb_state_store
+from raftcache.storage.state.store import StateConfig, StateStore
 from raftcache.telemetry.logging import Logging
 from raftcache.telemetry.loop_lag import LoopLag
 from raftcache.telemetry.metrics import NodeCollector, render
 from raftcache.telemetry.observer import TelemetryObserver
 from raftcache.telemetry.samples import NodeSample
 from raftcache.transport.local_node import LocalNode, identity_of
-from raftcache.transport.peers import PeerNetwork
+from raftcache.transport.network import PeerNetwork
 from raftcache.version import BUILD, VERSION
 
 BOOTSTRAP_KINDS = frozenset({KIND_IDENTIFY, KIND_INIT, KIND_JOIN})
@@ -326,7 +327,7 @@ class NodeProcess:
         sampler = KeySampler(host, random.Random(secrets.randbits(64)))
         windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, Recorder(host, metrics, sampler).end_window)
         console = Console(host, Access(config))
-        admin = admin_http.AdminServer(self._pages(host, reporting, console))
+        admin = server.AdminServer(self._pages(host, reporting, console))
         admin_address = await listening("listen.admin", config.listen.admin, admin.start)
         ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, host.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
@@ -377,12 +378,12 @@ class NodeProcess:
                 host.engine.close()
             await admin.stop()
 
-    def _pages(self, host: Host, reporting: Reporting, console: Console) -> admin_http.Pages:
-        return admin_http.Pages(
+    def _pages(self, host: Host, reporting: Reporting, console: Console) -> server.Pages:
+        return server.Pages(
             metrics=lambda accept: render(reporting.metrics.registry, accept),
             ready=lambda: checks(host, draining=self._draining),
             version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
-            others=console if self._config.console.enabled else admin_http.not_found,
+            others=console if self._config.console.enabled else server.not_found,
         )
 
     def _sample(self, host: Host, network: PeerNetwork, log: Logging) -> NodeSample:

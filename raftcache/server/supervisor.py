@@ -19,17 +19,17 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass, field
 
-from raftcache.addresses import parse_address
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import as_environment
 from raftcache.config.processes import seats
 from raftcache.config.settings import Config
-from raftcache.server import systemd
-from raftcache.server.admin_http import AdminServer
-from raftcache.server.host_pages import HostPages
-from raftcache.server.listening import listening
+from raftcache.net.addresses import parse_address
+from raftcache.server.http.server import AdminServer
+from raftcache.server.http.supervisor_pages import HostPages
+from raftcache.server.system import systemd
+from raftcache.server.system.bind import listening
 from raftcache.storage.data_directory import lock_host
-from raftcache.storage.disk import OsDisk
+from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.logging import Logging, StandardError
 
 PAUSE_SECONDS_MIN = 0.25

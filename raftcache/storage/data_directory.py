@@ -2,7 +2,7 @@
 
     lock                held exclusively while a node runs; holds its process id
     identity.json       cluster, node, incarnation; generated here, never configured
-    lives.json          by which others tell this directory from a copy of it (`lives.py`)
+    lives.json          by which others tell this directory from a copy of it (`boot_ids.py`)
     addresses.json      last known addresses of other nodes, which are hints, and the life in which each was met
     peer-progress       how far the disks of other nodes were in those lives (`peer_progress.py`)
     log/                write-ahead log, hard state, tombstones of removed replicas (`wal.py`)
@@ -10,7 +10,7 @@
     events.log          what has happened, for operators; nothing depends on it (`server/journal_file.py`)
     *.mirror            second copies of identity and lives (`mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes (`config/processes.py`)
-    set-aside/          all of the above, of an earlier node that had forgotten promises (`set_aside.py`)
+    set-aside/          all of the above, of an earlier node that had forgotten promises (`quarantine.py`)
 
 Rules of this file:
 - the node id is drawn when the directory gets its identity. An empty directory is therefore always a *new* node, even
@@ -21,7 +21,7 @@ Rules of this file:
 - a directory with files in it and no identity is somebody else's, and is refused untouched.
 
 Caveat: whoever copies a whole directory and starts both has two nodes with one identity. The lock is per file, so it
-cannot see that; peers do (`lives.py`).
+cannot see that; peers do (`boot_ids.py`).
 """
 
 import errno
@@ -41,8 +41,9 @@ from raftcache.errors import (
 )
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId
-from raftcache.storage import set_aside
-from raftcache.storage.disk import (
+from raftcache.storage import quarantine
+from raftcache.storage.boot_ids import LIVES, Lives, Met, draw_life, read_lives
+from raftcache.storage.fs.disk import (
     Disk,
     DiskFile,
     exit_process,
@@ -53,12 +54,11 @@ from raftcache.storage.disk import (
     remove_tree,
     write_file_atomically,
 )
-from raftcache.storage.hard_state import hard_state_paths
-from raftcache.storage.kept_files import KeptFiles
-from raftcache.storage.lives import LIVES, Lives, Met, draw_life, read_lives
-from raftcache.storage.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
+from raftcache.storage.fs.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
+from raftcache.storage.fs.small_files import KeptFiles
 from raftcache.storage.peer_progress import PeerProgressFile
-from raftcache.storage.wal import Wal, WalConfig
+from raftcache.storage.wal.hard_state import hard_state_paths
+from raftcache.storage.wal.wal import Wal, WalConfig
 
 NO_CLUSTER = ClusterId(0)
 
@@ -308,10 +308,10 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 def _maybe_start_over(disk: Disk, path: str) -> str:
     """Sets the files aside if nobody may run under their identity any more. Returns why; empty if all is well."""
-    set_aside.sweep(disk, path)
+    quarantine.sweep(disk, path)
     reason = ""
     try:
-        if set_aside.interrupted(disk, path):
+        if quarantine.interrupted(disk, path):
             reason = "the last start was interrupted while it set the data aside"
         elif _had_identity(disk, path):
             read_identity(disk, path)  # Raises if the identity is lost, or if the directory has another format.
@@ -322,7 +322,7 @@ def _maybe_start_over(disk: Disk, path: str) -> str:
             raise
         reason = damage.message
     if reason:
-        set_aside.set_aside(disk, path)
+        quarantine.set_aside(disk, path)
     return reason
 
 
@@ -343,7 +343,7 @@ def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> 
 
 def _require_unused(disk: Disk, path: str) -> None:
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
-    if foreign and (set_aside.SET_ASIDE not in foreign or REPLICAS in foreign):
+    if foreign and (quarantine.SET_ASIDE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
         raise ConfigError(
             f"{path} is not a raftcache data directory: it has no {IDENTITY}, and there are other files in it ({names}). "

@@ -2,7 +2,7 @@
 every acknowledgement.
 
 A node that counts a peer's acknowledgement must remember it over its own restart. Otherwise it would let in an older copy of the
-peer's data directory, which has forgotten what it acknowledged (`lives.py`).
+peer's data directory, which has forgotten what it acknowledged (`boot_ids.py`).
 
 The file has one record of 64 bytes for each node: its id, its life, how far its log and its votes were durable, and a CRC32C.
 A record is overwritten in place and lies within one sector. It survives the end of the process once `write` has returned, and
@@ -18,8 +18,8 @@ from contextlib import suppress
 from crc32c import crc32c
 
 from raftcache.ids import NodeId
-from raftcache.storage.disk import Disk, DiskFile
-from raftcache.storage.lives import Met
+from raftcache.storage.boot_ids import Met
+from raftcache.storage.fs.disk import Disk, DiskFile
 
 PEER_PROGRESS = "peer-progress"
 

@@ -3,7 +3,7 @@
 Rules of this file:
 - a storm is folded: beyond `SINGLES_MAX` events of one name in a round, those with the same reason become one, with their count;
 - a full journal drops the oldest event of the name that takes most room. So elections never displace the one report of damage;
-- any thread may call. Nothing here waits for a disk or a network: `server.journal_file` and `node.event_copies` fetch what they lack.
+- any thread may call. Nothing here waits for a disk or a network: `server.journal_file` and `node.admin.event_replication` fetch what they lack.
 
 Caveat: age is by the wall clocks of the nodes.
 """

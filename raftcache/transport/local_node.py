@@ -16,9 +16,10 @@ from raftcache.clock import Clock
 from raftcache.errors import IdentityMismatch, RaftCacheError
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
+from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import Message
 from raftcache.time_budget import SharedBudget
-from raftcache.transport.connections import Traffic
+from raftcache.transport.connection import Traffic
 from raftcache.transport.handshake import (
     NEVER,
     NO_CLUSTER,
@@ -36,7 +37,6 @@ from raftcache.transport.handshake import (
     same_cluster,
 )
 from raftcache.transport.outbox import BULK_BYTES_MAX, CALL_BYTES_MAX
-from raftcache.transport.tls import PeerTls
 
 PINGS_MISSED = 3
 """After which a connection counts as dead where another life of its node wants to come in."""

@@ -24,13 +24,14 @@ from typing import Protocol, TypeVar
 from crc32c import crc32c
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.dialing import connected_socket, require_open
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
-from raftcache.handshakes import telling_why
 from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.net.dial import connected_socket, require_open
+from raftcache.net.tls import check_peer_certificate, reason_of
+from raftcache.net.tls_alerts import telling_why
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.transport.codec import decode_message, encode_message
-from raftcache.transport.connections import (
+from raftcache.transport.connection import (
     WRITE_BUFFER_HIGH_BYTES,
     WRITE_BUFFER_LOW_BYTES,
     Connection,
@@ -46,7 +47,6 @@ from raftcache.transport.handshake import (
     same_cluster,
 )
 from raftcache.transport.local_node import LocalNode, PeerSettings
-from raftcache.transport.tls import check_peer_certificate, reason_of
 
 _SIZE = struct.Struct("<QB")
 """Bytes of all chunks; length of the digest, which follows."""

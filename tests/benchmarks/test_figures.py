@@ -9,16 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import growth, h2load, idle_loop, prometheus, soak, usage
-from benchmarks.figures import median_of, percentile, ratio, spread
-from benchmarks.footprint import PUTS_LOAD, PUTS_OUTSTANDING
-from benchmarks.growth import NODE_BYTES_MAX, Step, feasible
-from benchmarks.lag import CHECKPOINTS, LAG, NodeLag, lag_between
-from benchmarks.measurement import OURS, STUBS, Measurement, summarise
-from benchmarks.report import client_table, verdict_table
-from benchmarks.systems import System
-from benchmarks.throughput import NotFilled, Plan
-from benchmarks.wanted import LAG_SECONDS_MAX, Absolute, Verdict, verdicts
+from benchmarks.load import h2load
+from benchmarks.measure import idle_loop, prometheus, usage
+from benchmarks.measure.measurement import OURS, STUBS, Measurement, summarise
+from benchmarks.measure.statistics import median_of, percentile, ratio, spread
+from benchmarks.measure.systems import System
+from benchmarks.report.tables import client_table, verdict_table
+from benchmarks.report.targets import LAG_SECONDS_MAX, Absolute, Verdict, verdicts
+from benchmarks.suite import growth, soak
+from benchmarks.suite.footprint import PUTS_LOAD, PUTS_OUTSTANDING
+from benchmarks.suite.growth import NODE_BYTES_MAX, Step, feasible
+from benchmarks.suite.lag import CHECKPOINTS, LAG, NodeLag, lag_between
+from benchmarks.suite.throughput import NotFilled, Plan
 from raftcache.telemetry import names
 
 CLIENTS = {STUBS: 100, OURS: 250, "raftcache + grpcio": 80}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.hpack import STATIC_TABLE, decode_block, huffman_decode, request_blocks
+from benchmarks.load.hpack import STATIC_TABLE, decode_block, huffman_decode, request_blocks
 
 
 @pytest.mark.parametrize(

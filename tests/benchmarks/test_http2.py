@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from benchmarks.http2 import (
+from benchmarks.load.http2 import (
     ACK,
     DATA,
     END_HEADERS,
@@ -27,8 +27,8 @@ from benchmarks.http2 import (
     ProtocolError,
     frame,
 )
-from benchmarks.loader import run_stream, run_unary
-from benchmarks.messages import framed
+from benchmarks.load.loader import run_stream, run_unary
+from benchmarks.load.messages import framed
 
 OK_HEADERS = bytes.fromhex("880f108b1d75d0620d263d4c4d6564")
 STATUS_0 = bytes.fromhex("00889acac8b21234da8f0130")

@@ -8,9 +8,9 @@ from concurrent import futures
 import grpc
 import pytest
 
-from benchmarks.loader import Share, Target, run_beside, run_unary
-from benchmarks.messages import framed
-from benchmarks.openloop import OpenLoad, run_open
+from benchmarks.load.loader import Share, Target, run_beside, run_unary
+from benchmarks.load.messages import framed
+from benchmarks.suite.open_loop import OpenLoad, run_open
 
 ECHO = "/test.Echo/Echo"
 REFUSE = "/test.Echo/Refuse"

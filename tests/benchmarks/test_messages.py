@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.messages import (
+from benchmarks.load.messages import (
     etcd_put,
     etcd_range,
     etcd_revision,

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import plots
-from benchmarks.measurement import Measurement, summarise
-from benchmarks.plots import Line, axis, chart, pictures
+from benchmarks.measure.measurement import Measurement, summarise
+from benchmarks.report import plots
+from benchmarks.report.plots import Line, axis, chart, pictures
 
 SVG = "{http://www.w3.org/2000/svg}"
 VALUES = st.lists(st.floats(0.001, 1e9), min_size=1, max_size=20)

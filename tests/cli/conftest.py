@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcache.cli import main
-from raftcache.cli.processes import identity_of
-from tests.cli.fake_admin import FakeAdmin
+from raftcache.cli.toolkit.pids import identity_of
+from tests.framework.cli.fake_admin import FakeAdmin
 
 Run = Callable[..., Result]
 

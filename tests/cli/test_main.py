@@ -12,13 +12,13 @@ import click
 import pytest
 
 from raftcache.cli import main
-from raftcache.cli.exits import Exit
 from raftcache.cli.main import COMMANDS, MEANT
-from raftcache.cli.options import SHARED_OPTIONS, target_options
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
 from raftcache.version import BUILD, VERSION
 from tests.cli.conftest import Run
-from tests.cli.fake_admin import FakeAdmin
+from tests.framework.cli.fake_admin import FakeAdmin
 
 TOP = Path(__file__).parents[2]
 
@@ -140,7 +140,7 @@ def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPa
     def interrupted(*_: object) -> Any:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftcache.cli.status._ask", interrupted)
+    monkeypatch.setattr("raftcache.cli.cluster.status._ask", interrupted)
     assert Exit.INTERRUPTED == run("status", "--endpoint", "127.0.0.1:9").exit_code
 
 
@@ -166,7 +166,7 @@ def test_what_nobody_reads_to_its_end_ends_without_a_word() -> None:
 @pytest.mark.parametrize("command", ["status", "get k", "put k v"])
 def test_no_cluster_anywhere_says_how_to_get_one(command: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Exit code 4, with the two ways to go on, and without trying again: nobody has said that there is one."""
-    monkeypatch.setattr("raftcache.cli.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
+    monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     monkeypatch.setattr("raftcache.client.sync_driver.SyncDriver.run", None)
     result = run(*command.split())
     assert Exit.UNAVAILABLE == result.exit_code
@@ -196,7 +196,7 @@ def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
     needless = (
         *("grpc", "google.rpc", "structlog", "lmdb", "cryptography", "hashlib", "shutil", "tomllib"),
         *("raftcache.server", "raftcache.config", "raftcache.node", "raftcache.transport", "raftcache.telemetry"),
-        *("raftcache.client.async_client", "raftcache.client.calls", "raftcache.client.pipelines"),
+        *("raftcache.client.async_client", "raftcache.client.flows.calls", "raftcache.client.pipelines"),
     )
     assert "raftcache.client.sync_client" in imported, "the canary: this is how modules are called"
     assert [] == [name for name in imported if f"{name}.".startswith(tuple(f"{each}." for each in needless))]
@@ -217,7 +217,7 @@ def test_every_command_is_documented() -> None:
 
 def test_every_error_has_an_exit_code_and_an_unknown_outcome_its_own() -> None:
     """A write whose error is not definite must never look like one that certainly failed."""
-    from raftcache.cli.failures import exit_of
+    from raftcache.cli.toolkit.failures import exit_of
 
     for cls in error_classes().values():
         error = cls.__new__(cls)

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli import data, shell
-from raftcache.cli.exits import Exit
-from raftcache.client.results import Entry
+from raftcache.cli import shell
+from raftcache.cli.data import keys
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.client.model.results import Entry
 from tests.cli.conftest import Run
-from tests.cli.fake_admin import CLUSTER, FakeAdmin
+from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
 
 
 def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
@@ -35,7 +36,7 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
     assert "slot 2780, shard 1" in result.stdout
     for text in ("Did you mean put?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
         assert text in result.stderr, text
-    assert data.kept_clients is None, "the next command has its own"
+    assert keys.kept_clients is None, "the next command has its own"
 
 
 @pytest.fixture
@@ -82,7 +83,7 @@ class _Keys:
 def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """As click does it for other shells, and quoted for the line."""
     del run
-    monkeypatch.setattr(data, "open_client", lambda target: _Keys())
+    monkeypatch.setattr(keys, "open_client", lambda target: _Keys())
     given = ["--endpoints", "127.0.0.1:9"]
     for before, text, expected in (
         ("", "sta", ["status "]),
@@ -102,6 +103,6 @@ def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.M
 def test_without_a_cluster_keys_are_not_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """No word about it in the middle of a line."""
     del run
-    monkeypatch.setattr("raftcache.cli.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
+    monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     assert [] == shell.completions("get ", "a", [])
     assert sys.stdin is not None

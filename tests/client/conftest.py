@@ -6,8 +6,8 @@ from typing import Any, cast
 import pytest
 
 from raftcache.client import AsyncClient, Client
-from raftcache.client.options import TRANSPORTS, Transport
-from tests.support.cluster import Cluster, running
+from raftcache.client.model.options import TRANSPORTS, Transport
+from tests.framework.processes.cluster import Cluster, running
 
 SHARDS = 4
 PATIENCE_SECONDS = 60.0

@@ -10,11 +10,11 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed, DeadlineExceeded
-from raftcache.client.blocking_transport import BlockingTransport
-from raftcache.client.options import Transport
+from raftcache.client.model.options import Transport
+from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from tests.client.conftest import PATIENCE_SECONDS, SHARDS
-from tests.support.cluster import Cluster
+from tests.framework.processes.cluster import Cluster
 
 
 def endpoints_of(rc: Client) -> set[str]:

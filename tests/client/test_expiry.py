@@ -14,10 +14,10 @@ import pytest
 
 from raftcache import ops
 from raftcache.client import Client, ConditionFailed, Entry, PutResult
-from raftcache.client.ops import Operation
+from raftcache.client.model.ops import Operation
 from raftcache.errors import InvalidRequest
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster, wait_until
+from tests.framework.processes.cluster import Cluster, wait_until
 
 HOUR = 3600
 

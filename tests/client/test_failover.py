@@ -14,10 +14,10 @@ import pytest
 
 from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client
-from raftcache.client.options import TRANSPORTS, Transport
+from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import RaftCacheError, Unavailable
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster, Node, wait_until
+from tests.framework.processes.cluster import Cluster, Node, wait_until
 
 TOP = Path(__file__).parents[2]
 WORKERS = 4
@@ -222,7 +222,7 @@ def name() -> str:
 @pytest.mark.slow
 def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -> None:
     """With a client of its own in use before, and in children and grandchildren; both clients."""
-    program = [sys.executable, "-m", "tests.client.fork_main", cluster.endpoints, name, transport]
+    program = [sys.executable, "-m", "tests.framework.client.fork_main", cluster.endpoints, name, transport]
     run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=PATIENCE_SECONDS)
     assert 0 == run.returncode, run.stdout + run.stderr
     counted = ["5", "10", "15", "20", "21", "22", "27", "28", "29"]

@@ -16,8 +16,8 @@ import pytest
 
 import raftcache
 from raftcache import AsyncClient, Client, ops, when
-from raftcache.client.keys import after_prefix, bounds_of, encode_key, encode_value
-from raftcache.client.options import Tls, parse_endpoints
+from raftcache.client.model.keys import after_prefix, bounds_of, encode_key, encode_value
+from raftcache.client.model.options import Tls, parse_endpoints
 from raftcache.client.pipelines import AsyncPipeline, Pipeline
 from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.v1 import types_pb2
@@ -114,7 +114,7 @@ def test_the_stub_says_what_the_package_exports() -> None:
     }
     assert set(raftcache.__all__) == imported | {"__version__"}
     for node in stub.body:
-        if isinstance(node, ast.ImportFrom) and node.module != "raftcache.client":
+        if isinstance(node, ast.ImportFrom) and node.module != "raftcache.client.model":
             for alias in node.names:
                 home = sys.modules.get(str(node.module)) or __import__(str(node.module), fromlist=["_"])
                 assert getattr(raftcache, alias.name) is getattr(home, alias.name)

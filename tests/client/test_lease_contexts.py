@@ -13,7 +13,7 @@ import pytest
 
 from raftcache import AsyncClient, Client, InvalidRequest, LockHeld, LockLost, ops
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster
+from tests.framework.processes.cluster import Cluster
 
 LONG = 600
 CALLERS = 3

@@ -15,10 +15,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcache import AsyncClient, Client, CrossSlot, Fenced, InvalidRequest, LeaseExpired, LockHeld, LockLost, ops
-from raftcache.cli.exits import Exit
 from raftcache.cli.main import main
+from raftcache.cli.toolkit.exits import Exit
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster
+from tests.framework.processes.cluster import Cluster
 
 LONG = 600
 

@@ -9,10 +9,10 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
-from raftcache.client.options import Transport
+from raftcache.client.model.options import Transport
 from raftcache.errors import RaftCacheError, Unavailable
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster
+from tests.framework.processes.cluster import Cluster
 
 
 @pytest.fixture

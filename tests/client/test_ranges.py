@@ -15,10 +15,10 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache import AmbiguousResult, Client, InvalidRequest, cached, ops
-from raftcache.cli.ranges import delete_range
+from raftcache.cli.data.ranges import delete_range
 from tests.client.conftest import PATIENCE_SECONDS, SHARDS
-from tests.support.cluster import Cluster, wait_until
-from tests.support.ports import free_port
+from tests.framework.processes.cluster import Cluster, wait_until
+from tests.framework.processes.ports import free_port
 
 
 async def test_a_prefix_is_deleted_with_progress(rc: Any) -> None:

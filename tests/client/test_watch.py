@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
-from raftcache.client.blocking_transport import BlockingStream
-from raftcache.client.options import Transport
+from raftcache.client.model.options import Transport
+from raftcache.client.transport.http2.blocking_transport import BlockingStream
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster, wait_until
+from tests.framework.processes.cluster import Cluster, wait_until
 
 
 @pytest.fixture
@@ -36,7 +36,9 @@ def test_events_tell_what_happened(client: Client, name: str) -> None:
 def test_progress_marks_do_not_queue_before_events(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program may poll less often than they come."""
     monkeypatch.setattr("raftcache.client.watch.PROGRESS_MS", 1)
-    monkeypatch.setattr("raftcache.client.grpcio_transports.SimpleQueue", queue.Queue)  # which can be looked into
+    monkeypatch.setattr(
+        "raftcache.client.transport.grpcio_transport.SimpleQueue", queue.Queue
+    )  # which can be looked into
     with client.watch(name) as watch:
         position = watch.position
         assert watch.get(timeout=0) is None

@@ -8,11 +8,11 @@ from typing import Any
 import grpc
 import pytest
 
-from benchmarks.messages import ETCD_TXN, etcd_put, field, fields
-from benchmarks.systems import etcd_cluster, etcd_installed
+from benchmarks.load.messages import ETCD_TXN, etcd_put, field, fields
+from benchmarks.measure.systems import etcd_cluster, etcd_installed
 from raftcache import Client, ops
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster, running
+from tests.framework.processes.cluster import Cluster, running
 
 LO, HI, LAST = b"{peers}1", b"{peers}5", b"last"
 DICE = random.Random(1)

@@ -15,7 +15,7 @@ import pytest
 
 from raftcache import Client
 from tests.client.conftest import PATIENCE_SECONDS
-from tests.support.cluster import Cluster
+from tests.framework.processes.cluster import Cluster
 
 WIKI = Path(__file__).parents[2] / "examples" / "python" / "wiki.py"
 

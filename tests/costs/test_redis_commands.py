@@ -11,11 +11,14 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from raftcache.edge.clients import ClientPort
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.redis import costs, parser, pubsub, table
-from raftcache.kv.limits import KvLimits
-from tests.costs.redis_commands import (
+from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.redis.commands import pubsub
+from raftcache.gateway.redis.execution import command_table
+from raftcache.gateway.redis.execution import limits as costs
+from raftcache.gateway.redis.protocol import parser
+from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.costs.redis_commands import (
     END,
     PACED,
     TEMPLATES,
@@ -27,11 +30,11 @@ from tests.costs.redis_commands import (
     encoded_for_listener,
     loads_of,
 )
-from tests.redis_front.fronts import PATIENT, Fronts, Wire
+from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
-"""In one step. The longest one commits a job with the most keys; `benchmarks/request_costs.py` measures its CPU time."""
+"""In one step. The longest one commits a job with the most keys; `benchmarks/cpu/request_costs.py` measures its CPU time."""
 TURN_NS = 2_000
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
 SCRIPT_ARGUMENTS = 320
@@ -56,7 +59,11 @@ SCALED = {
     "EXTEND_KEYS": 16,
 }
 """Constants of the modules in `PATCHED`, by name."""
-PATCHED = ("raftcache.gateway.redis.", "raftcache.kv.slot_order", "raftcache.kv.operations.census")
+PATCHED = (
+    "raftcache.gateway.redis.",
+    "raftcache.statemachine.indexes.slot_index",
+    "raftcache.statemachine.operations.ranges.keyspace",
+)
 SIZES = Sizes(
     arguments=SCALED["ARGUMENTS_MAX"],
     step_arguments=10_000 // SCALE,
@@ -183,7 +190,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
     limits = KvLimits()
     assert Sizes() == Sizes(
         parser.ARGUMENTS_MAX,
-        table.STEP_ARGUMENTS_MAX,
+        command_table.STEP_ARGUMENTS_MAX,
         costs.JOB_KEYS_MAX,
         costs.JOB_ARGUMENTS_MAX,
         limits.key_bytes_max,

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from raftcache import server
-from tests.costs import rpcs
-from tests.costs.measuring import MEMORY_BYTES, bugs_of, cost_of, metered_cluster
-from tests.costs.rpcs import Caller, Load, Sizes
-from tests.edge.conftest import Bench
-from tests.support.cluster import Cluster
+from tests.framework.costs import rpcs
+from tests.framework.costs.measuring import MEMORY_BYTES, bugs_of, cost_of, metered_cluster
+from tests.framework.costs.rpcs import Caller, Load, Sizes
+from tests.framework.processes.cluster import Cluster
+from tests.gateway.grpc.server.conftest import Bench
 
 SIZES = Sizes(calls=40, message_bytes=512 << 10, large_keys=34, depth=1, watchers=500)
 """Smaller than the limits, and large enough to break the bounds below if a node did the work of a load at once."""

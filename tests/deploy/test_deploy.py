@@ -65,8 +65,8 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 def test_the_unit_speaks_of_readiness_exactly_if_the_server_does() -> None:
     """`Type=notify` without a READY=1 would never start; a READY=1 to a unit that does not wait for it helps nobody."""
-    servers = [path for path in (TOP / "raftcache" / "server").glob("*.py") if path.name != "systemd.py"]
-    told = any(re.search(r"import systemd|server\.systemd|systemd\.notify", path.read_text()) for path in servers)
+    servers = [path for path in (TOP / "raftcache" / "server").rglob("*.py") if path.name != "systemd.py"]
+    told = any(re.search(r"import systemd|system\.systemd|systemd\.notify", path.read_text()) for path in servers)
     assert told == ("Type=notify" in UNIT.read_text()), "set Type=notify and WatchdogSec= in deploy/raftcache.service"
 
 

@@ -10,7 +10,7 @@ import yaml
 
 from deploy.monitoring.alerts import ALERTS
 from raftcache.telemetry.names import METRICS, MetricKind
-from tests.support.programs import program
+from tests.framework.processes.programs import program
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 NODE = {"job": "raftcache", "instance": "n1"}

@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 from google.protobuf.message import Message
 
-from raftcache.edge.handlers import Peer, Refusal
 from raftcache.errors import PermissionDenied
-from raftcache.gateway.translation import TRANSLATIONS
-from raftcache.kv.operations import Access
+from raftcache.gateway.grpc.kv.convert import TRANSLATIONS
+from raftcache.gateway.grpc.server.handlers import Peer, Refusal
+from raftcache.statemachine.operations import Access
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
-from tests.gateway.memory_node import MemoryNode
-from tests.gateway.test_kv_service import Caller, get_item, put_item
-from tests.gateway.test_pipeline import Client
+from tests.framework.gateway.memory_node import MemoryNode
+from tests.gateway.grpc.kv.test_pipeline import Client
+from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
 
 EXISTS = types_pb2.Condition(exists=True)
 

@@ -1,8 +1,8 @@
 """What a node knows of the layout, as clients are told it."""
 
+from raftcache.catalog.metadata import Directory, DirectoryNode, DirectoryShard, first_directory
 from raftcache.gateway.routes import DirectoryRoutes
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
-from raftcache.node.directory import Directory, DirectoryNode, DirectoryShard, first_directory
 
 
 def test_the_table_is_made_anew_when_something_changes_and_only_then() -> None:

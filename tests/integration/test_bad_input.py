@@ -10,10 +10,10 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.kv.slots import slot_of
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
-from tests.support.cluster import Cluster, Node, running, wait_until
-from tests.support.refusals import refused
+from tests.framework.network.grpc_errors import refused
+from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 
 CONNECTIONS_MAX = 5
 IN_FLIGHT_MAX = 300

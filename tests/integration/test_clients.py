@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from tests.support.clients import PACE_SECONDS, Counting, NodejsLoad, PlainPuts, PutClient
-from tests.support.cluster import Cluster, Node, running
-from tests.support.load import Writers, lost
-from tests.support.nodejs import NODE, NPM, installed_example, needs_node
+from tests.framework.processes.background_clients import PACE_SECONDS, Counting, NodejsLoad, PlainPuts, PutClient
+from tests.framework.processes.checked_writers import Writers, lost
+from tests.framework.processes.cluster import Cluster, Node, running
+from tests.framework.processes.nodejs import NODE, NPM, installed_example, needs_node
 
 ROUNDS_OF_ALL = 3
 SPREAD_SECONDS = 0.3

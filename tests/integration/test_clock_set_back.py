@@ -9,14 +9,14 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NodeId, ShardId
-from raftcache.kv.operations import Put
-from raftcache.kv.slots import slot_of
-from raftcache.node.api import Reply, Request
-from raftcache.node.replica import Replica
-from raftcache.node.settings import MS, EngineSettings
 from raftcache.raft.messages import Role
-from tests.simulation.plan import draw_plan
-from tests.simulation.world import World
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.request import Reply, Request
+from raftcache.shard.settings import MS, EngineSettings
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Put
+from tests.simulation.faults.plan import draw_plan
+from tests.simulation.world.world import World
 
 SHARD = ShardId(1)
 KEY = b"k"

@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 
 import raftcache
-from raftcache.node.admin_api import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.node.findings import Finding
-from raftcache.server.console.documents import cluster_document
-from tests.support.browser import Browser, chromium
-from tests.support.cluster import running, wait_until
+from raftcache.node.admin.findings import Finding
+from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.server.http.console_api import cluster_document
+from tests.framework.processes.browser import Browser, chromium
+from tests.framework.processes.cluster import running, wait_until
 
 pytestmark = pytest.mark.long
 

@@ -15,8 +15,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
-from tests.support.cluster import Cluster, Node, running
-from tests.support.refusals import refused
+from tests.framework.network.grpc_errors import refused
+from tests.framework.processes.cluster import Cluster, Node, running
 
 METHODS = [
     method

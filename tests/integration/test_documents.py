@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.exits import Exit
-from tests.support.nodejs import NODE, installed_example
-from tests.support.ports import free_ports
+from raftcache.cli.toolkit.exits import Exit
+from tests.framework.processes.nodejs import NODE, installed_example
+from tests.framework.processes.ports import free_ports
 
 TOP = Path(__file__).parents[2]
 PAGES = (

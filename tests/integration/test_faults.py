@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 from raftcache.v1 import kv_pb2, types_pb2
-from tests.support.cluster import Cluster, Node, running, wait_until
-from tests.support.load import Writers, lost
+from tests.framework.processes.checked_writers import Writers, lost
+from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 
 SMALL_LOG = {
     "storage.log_bytes_per_checkpoint": "128KiB",

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from benchmarks.systems import etcd_cluster, etcd_installed
-from raftcache.kv.operations import Delete, GetLease, GrantLease, KeepAlive, Put, RevokeLease, Scan
-from tests.kv.test_leases import KEYS, LeasingShard, reason_of
+from benchmarks.measure.systems import etcd_cluster, etcd_installed
+from raftcache.statemachine.operations import Delete, GetLease, GrantLease, KeepAlive, Put, RevokeLease, Scan
+from tests.statemachine.tables.test_leases import KEYS, LeasingShard, reason_of
 
 
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: leases are NOT compared with it")

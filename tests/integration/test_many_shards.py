@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcache.v1 import kv_pb2
-from tests.support.cluster import Cluster, running, wait_until
+from tests.framework.processes.cluster import Cluster, running, wait_until
 
 SHARDS = 64
 HEARTBEATS = 20

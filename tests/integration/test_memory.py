@@ -7,10 +7,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from benchmarks import usage
+from benchmarks.measure import usage
 from raftcache.config.quantities import MIB
 from raftcache.v1 import kv_pb2
-from tests.support.cluster import running, wait_until
+from tests.framework.processes.cluster import running, wait_until
 
 LIMIT = 256 * MIB
 CLIENTS, PUTS = 300, 900

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.telemetry.names import METRICS, MetricKind
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
-from tests.support.cluster import Cluster, Node, running, wait_until
+from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 
 STREAMS = 4
 OUTSTANDING = 64

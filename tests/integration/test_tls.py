@@ -18,11 +18,11 @@ from click.testing import CliRunner
 import raftcache
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
-from raftcache.cli.exits import Exit
+from raftcache.cli.toolkit.exits import Exit
 from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
-from tests.support.cluster import Cluster, Node, running, wait_until
-from tests.support.refusals import refused
+from tests.framework.network.grpc_errors import refused
+from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 
 
 def certs(directory: Path, *arguments: str) -> None:
@@ -134,7 +134,7 @@ def test_command_with_a_wrong_certificate_ends_with_code_8(
 def test_clients_with_a_certificate_work_under_gevent(cluster: Cluster, ours: Path) -> None:
     """gevent replaces Python's TLS sockets with its own."""
     files = [str(ours / name) for name in ("ca.crt", "client-app.crt", "client-app.key")]
-    program = [sys.executable, "-m", "tests.client.gevent_main", cluster.endpoints, "gevent", *files]
+    program = [sys.executable, "-m", "tests.framework.client.gevent_main", cluster.endpoints, "gevent", *files]
     run = subprocess.run(
         program, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False, timeout=60
     )

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 TOP = Path(__file__).parents[2]
-PACKAGES = ("raft", "kv", "storage")
+PACKAGES = ("raft", "statemachine", "storage")
 NOT_NOTICED = frozenset({"__repr__", "__str__"})
 NOT_DELETED = frozenset({"assert_never", "super"})
 SHOWN_CHARACTERS_MAX = 90
@@ -235,7 +235,7 @@ def modules() -> list[str]:
     return [
         ".".join(path.relative_to(TOP).with_suffix("").parts)
         for package in PACKAGES
-        for path in sorted((TOP / "raftcache" / package).glob("*.py"))
+        for path in sorted((TOP / "raftcache" / package).rglob("*.py"))
         if path.stem != "__init__"
     ]
 

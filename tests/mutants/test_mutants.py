@@ -167,7 +167,7 @@ import json, sys
 from pathlib import Path
 from tests.mutants.judging import Children, by_simulation, by_tests
 found = {}
-tests = ["tests/raft/unit/test_quorum.py::test_majority_index_is_what_more_than_half_have_reached"]
+tests = ["tests/raft/test_quorum.py::test_majority_index_is_what_more_than_half_have_reached"]
 Children(Path(sys.argv[1]), 1).run(
     iter([
         ("tests", lambda: by_tests(sys.argv[2] or None, tests)),

@@ -7,23 +7,23 @@ from typing import Any
 
 import pytest
 
+from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory, with_feature_level
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
-from raftcache.kv.operations import (
+from raftcache.node.admin.model import ClusterInfo, NodeInfo
+from raftcache.node.admin.peer_client import Questions
+from raftcache.node.status import level_refusals
+from raftcache.shard.rpc.kinds import KIND_REQUIRE_LEVEL
+from raftcache.statemachine.operations import (
     Put,
     Transaction,
     WriteResult,
 )
-from raftcache.kv.operations.operation import TAGS
-from raftcache.node.admin_api import ClusterInfo, NodeInfo
-from raftcache.node.directory import Directory, DirectoryNode, first_directory, with_feature_level
-from raftcache.node.kinds import KIND_REQUIRE_LEVEL
-from raftcache.node.questions import Questions
-from raftcache.node.status import level_refusals
+from raftcache.statemachine.operations.operation import TAGS
 from raftcache.storage.data_directory import DataDirectory
-from tests.node.nodes import DATA, Node, Nodes, administer
-from tests.support.releases import NEXT_LEVEL
+from tests.framework.nodes.cluster import DATA, Node, Nodes, administer
+from tests.framework.processes.releases import NEXT_LEVEL
 
 pytestmark = pytest.mark.usefixtures("next_level")
 
@@ -159,7 +159,7 @@ def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch:
     nodes = Nodes(3, init=False)
     nodes.init(1, feature_level=NEXT_LEVEL)
     fresh = nodes.add()
-    monkeypatch.setattr("raftcache.node.host.NEWEST", BASE)
+    monkeypatch.setattr("raftcache.node.node.NEWEST", BASE)
     with pytest.raises(PreconditionFailed, match="start a newer release on it"):
         administer(nodes, nodes[1].administration.node_join(fresh.address))
     assert fresh.node not in nodes[1].engine.directory.nodes
@@ -168,7 +168,7 @@ def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch:
 def test_new_cluster_begins_with_what_all_its_nodes_know(monkeypatch: pytest.MonkeyPatch) -> None:
     """One node of an older release among the first keeps it at that release's level."""
     for known in (BASE, NEXT_LEVEL):
-        monkeypatch.setattr("raftcache.node.host.NEWEST", known)
+        monkeypatch.setattr("raftcache.node.node.NEWEST", known)
         nodes = Nodes(3, init=False)
         administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1))
         assert {known} == {node.engine.feature_level for node in nodes}

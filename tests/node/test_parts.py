@@ -9,20 +9,20 @@ from typing import cast
 
 import pytest
 
+from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
-from raftcache.kv.limits import KvLimits
-from raftcache.node.agenda import Agenda
-from raftcache.node.answers import wrap
-from raftcache.node.departures import ASK_EVERY_TICKS, Departures
-from raftcache.node.directory import Directory, DirectoryNode, first_directory
-from raftcache.node.kinds import KIND_LEADER, KIND_STATUS
-from raftcache.node.places import Places
-from raftcache.node.replica import Replica
-from raftcache.node.settings import EngineSettings
-from raftcache.node.surroundings import Network, OnReply, Surroundings
-from tests.node.nodes import SHARD, Recorder, Scheduler
-from tests.simulation.clock import ManualClock
+from raftcache.shard.env import Network, OnReply, Surroundings
+from raftcache.shard.raft_groups.ready_queue import Agenda
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.raft_groups.replica_gc import ASK_EVERY_TICKS, Departures
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.answers import wrap
+from raftcache.shard.rpc.kinds import KIND_LEADER, KIND_STATUS
+from raftcache.shard.settings import EngineSettings
+from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.nodes.cluster import SHARD, Recorder, Scheduler
 
 HERE = NodeId(1)
 

@@ -3,9 +3,9 @@
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.kv.operations import Delete
-from raftcache.server.readiness import checks
-from tests.node.nodes import Node, Nodes
+from raftcache.server.http.readiness import checks
+from raftcache.statemachine.operations import Delete
+from tests.framework.nodes.cluster import Node, Nodes
 
 
 def unmet(node: Node) -> list[str]:

@@ -21,7 +21,7 @@ import pytest
 import raftcache.raft.core as core
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import Append, Heartbeat, Role, VoteReply
-from tests.raft import cluster as cluster_module
+from tests.framework.raft import cluster as cluster_module
 
 RAFT = Path(core.__file__).parent
 
@@ -56,12 +56,12 @@ GUARDS = [
     ),
     Guard(
         "a vote is written down",
-        "test_elections::test_vote_survives_a_restart",
+        "core.test_elections::test_vote_survives_a_restart",
         (("self.vote = candidate", "pass"),),
     ),
     Guard(
         "a vote leaves only when it is durable",
-        "test_ready::test_promises_wait_and_the_rest_leaves_at_once",
+        "core.test_ready::test_promises_wait_and_the_rest_leaves_at_once",
         (
             (
                 "self._owed.messages_after_persist.append(VoteReply(candidate,",
@@ -71,7 +71,7 @@ GUARDS = [
     ),
     Guard(
         "a candidate asks only when its own vote is durable",
-        "test_ready::test_vote_request_leaves_only_when_the_own_vote_is_durable",
+        "core.test_ready::test_vote_request_leaves_only_when_the_own_vote_is_durable",
         (
             (
                 "queue = self._owed.messages if pre else self._owed.messages_after_persist",
@@ -81,7 +81,7 @@ GUARDS = [
     ),
     Guard(
         "the own vote counts only when durable",
-        "test_elections::test_single_voter_elects_itself",
+        "core.test_elections::test_single_voter_elects_itself",
         (
             (
                 "self._request_votes(term=self.term, pre=False, transfer=transfer)",
@@ -98,7 +98,7 @@ GUARDS = [
     ),
     Guard(
         "a voter answers once",
-        "test_elections::test_voter_that_answers_twice_counts_once",
+        "core.test_elections::test_voter_that_answers_twice_counts_once",
         (("self._votes.setdefault(voter, granted)", "self._votes[voter] = granted"),),
     ),
     Guard(
@@ -128,7 +128,7 @@ GUARDS = [
     ),
     Guard(
         "a pre-vote changes nothing at the voter",
-        "test_elections::test_vote_of_a_newer_term_is_answered_in_any_role",
+        "core.test_elections::test_vote_of_a_newer_term_is_answered_in_any_role",
         (
             (
                 "                if message.pre:\n                    return True",
@@ -145,7 +145,7 @@ GUARDS = [
     ),
     Guard(
         "a leader without a quorum steps down",
-        "test_check_quorum::test_leader_steps_down_when_a_quorum_is_silent",
+        "core.test_check_quorum::test_leader_steps_down_when_a_quorum_is_silent",
         (("if self.config.check_quorum and not self._quorum_is_active():", "if False:"),),
     ),
     Guard(
@@ -156,13 +156,13 @@ GUARDS = [
     ),
     Guard(
         "removed replicas and learners do not campaign",
-        "test_membership::test_only_voters_campaign",
+        "core.test_membership::test_only_voters_campaign",
         (("        if is_voter(self.configuration, self.id):\n            return True", "        return True"),),
         arguments={"voters": (2, 3), "learners": (1,), "promotable": False},
     ),
     Guard(
         "a replica without its state does not campaign",
-        "test_snapshots::test_replica_without_its_state_votes_but_does_not_campaign",
+        "core.test_snapshots::test_replica_without_its_state_votes_but_does_not_campaign",
         (
             (
                 "if self.log.state_lost or self.log.restoring or self.in_limbo or self.log.hangs:",
@@ -172,7 +172,7 @@ GUARDS = [
     ),
     Guard(
         "a replica that got its state back knows its group",
-        "test_snapshots::test_healed_replicas_elect_a_leader",
+        "core.test_snapshots::test_healed_replicas_elect_a_leader",
         (("self._configurations = [(meta.index, meta.configuration), *later]", "pass"),),
     ),
     Guard(
@@ -232,7 +232,7 @@ GUARDS = [
     ),
     Guard(
         "a follower commits only what is proved to match",
-        "test_replication::test_follower_handles_an_append",
+        "core.test_replication::test_follower_handles_an_append",
         (("self._commit_to(min(message.commit, matched))", "self._commit_to(min(message.commit, log.last_index))"),),
         arguments={
             "message": Append(ReplicaId(1), ReplicaId(2), Term(2), Index(1), Term(1), Index(3)),
@@ -243,24 +243,24 @@ GUARDS = [
     ),
     Guard(
         "a heartbeat's commit index is clamped",
-        "test_replication::test_heartbeat_commit_never_exceeds_what_the_follower_has",
+        "core.test_replication::test_heartbeat_commit_never_exceeds_what_the_follower_has",
         (("commit = min(progress.match, self.log.commit)", "commit = self.log.commit"),),
     ),
     Guard(
         "what is proved cannot be refused",
-        "test_replication::test_stale_rejection_does_not_move_next_below_match",
+        "core.test_replication::test_stale_rejection_does_not_move_next_below_match",
         (("            if rejected <= self.match:\n                return False", "            pass"),),
         module="progress",
     ),
     Guard(
         "the window of unanswered messages is bounded",
-        "test_progress::test_pipelined_messages_are_bounded_by_count",
+        "core.test_flow_control::test_pipelined_messages_are_bounded_by_count",
         (("return len(self._window) >= self._messages_max or self._bytes >= self._bytes_max", "return False"),),
         module="progress",
     ),
     Guard(
         "a lost window is found by an empty append",
-        "test_progress::test_full_window_recovers_by_heartbeats_after_loss",
+        "core.test_flow_control::test_full_window_recovers_by_heartbeats_after_loss",
         (("if progress.state is ProgressState.REPLICATE and progress.probe_due:", "if False:"),),
     ),
     Guard(
@@ -270,7 +270,7 @@ GUARDS = [
     ),
     Guard(
         "nothing is applied that is not durable here",
-        "test_ready::test_committed_entries_wait_for_the_local_disk",
+        "core.test_ready::test_committed_entries_wait_for_the_local_disk",
         (
             ("            and self.applying < self.durable\n", ""),
             ("hi = Index(min(self.commit, self.durable, ", "hi = Index(min(self.commit, "),
@@ -279,13 +279,13 @@ GUARDS = [
     ),
     Guard(
         "a truncated write does not count",
-        "test_ready::test_truncated_write_is_not_counted_when_it_finishes",
+        "core.test_ready::test_truncated_write_is_not_counted_when_it_finishes",
         (("            write.reach = min(write.reach, keep)", "            pass"),),
         module="log",
     ),
     Guard(
         "an old snapshot is ignored",
-        "test_snapshots::test_old_snapshot_is_ignored",
+        "core.test_snapshots::test_old_snapshot_is_ignored",
         (
             (
                 "        elif meta.index > log.commit:\n            log.restore(meta)",
@@ -304,38 +304,38 @@ GUARDS = [
     ),
     Guard(
         "a read needs a quorum's answers",
-        "test_reads::test_read_waits_for_a_quorum_of_heartbeat_answers",
+        "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_answers",
         (("self._reads.confirm(self._answered_position())", "self._reads.confirm(self._reads.position)"),),
     ),
     # --- Leases ---------------------------------------------------------------------------------------------------------
     Guard(
         "a lease needs a commit of the own term",
-        "test_leases::test_new_leader_has_no_lease_before_its_first_commit",
+        "core.test_leases::test_new_leader_has_no_lease_before_its_first_commit",
         (("or not self.committed_in_own_term():\n            return 0", "or False:\n            return 0"),),
     ),
     Guard(
         "a hand-over ends the lease",
-        "test_leases::test_hand_over_ends_the_lease_for_the_term",
+        "core.test_leases::test_hand_over_ends_the_lease_for_the_term",
         (("self._successor_called = True", "pass"),),
     ),
     Guard(
         "a restart ends no promise",
-        "test_leases::test_restarted_voter_keeps_what_it_may_have_promised",
+        "core.test_leases::test_restarted_voter_keeps_what_it_may_have_promised",
         (("self._heard_ns = now_ns", "self._heard_ns = now_ns - 10**12"),),
     ),
     Guard(
         "a new term ends no promise",
-        "test_leases::test_new_term_does_not_end_the_promise",
+        "core.test_leases::test_new_term_does_not_end_the_promise",
         (("granted = not self._hears_a_leader()", "pass"),),
     ),
     Guard(
         "a campaign begins with a vote that may be given",
-        "test_leases::test_voter_keeps_its_promise_to_itself",
+        "core.test_leases::test_voter_keeps_its_promise_to_itself",
         (("or not self.promotable() or self._hears_a_leader():", "or not self.promotable():"),),
     ),
     Guard(
         "reads end with the leadership",
-        "test_reads::test_reads_are_dropped_when_leadership_ends",
+        "core.test_reads::test_reads_are_dropped_when_leadership_ends",
         (
             (
                 "        self.checkpoint_wanted = Index(0)\n        self._drop_reads()",
@@ -356,27 +356,27 @@ GUARDS = [
     ),
     Guard(
         "no configuration change before the first commit of the term",
-        "test_membership::test_new_leader_refuses_changes_before_its_first_commit",
+        "core.test_membership::test_new_leader_refuses_changes_before_its_first_commit",
         (("        if not self.committed_in_own_term():\n            raise", "        if False:\n            raise"),),
     ),
     Guard(
         "a configuration is in force when it is appended",
-        "test_membership::test_change_is_in_force_when_it_is_appended",
+        "core.test_membership::test_change_is_in_force_when_it_is_appended",
         (("                adopt = True", "                adopt = False"),),
     ),
     Guard(
         "a truncated configuration is rolled back",
-        "test_membership::test_uncommitted_change_goes_with_its_entry",
+        "core.test_membership::test_uncommitted_change_goes_with_its_entry",
         (("                while self._configurations[-1][0] >= entry.index:", "                while False:"),),
     ),
     Guard(
         "a joint commit needs the outgoing majority",
-        "test_membership::test_joint_change_needs_both_majorities_to_commit_and_to_elect",
+        "core.test_membership::test_joint_change_needs_both_majorities_to_commit_and_to_elect",
         (("outgoing = [progress[voter].match for voter in configuration.voters_outgoing]", "outgoing = []"),),
     ),
     Guard(
         "a joint election needs the outgoing majority",
-        "test_membership::test_joint_change_needs_both_majorities_to_commit_and_to_elect",
+        "core.test_membership::test_joint_change_needs_both_majorities_to_commit_and_to_elect",
         (
             (
                 "joint_vote(self.configuration.voters, self.configuration.voters_outgoing, self._votes)",
@@ -386,7 +386,7 @@ GUARDS = [
     ),
     Guard(
         "a joint configuration is left",
-        "test_membership::test_joint_configuration_is_left_on_its_own",
+        "core.test_membership::test_joint_configuration_is_left_on_its_own",
         (
             (
                 "            if is_joint(self.configuration):\n                self._leave_joint()",
@@ -396,12 +396,12 @@ GUARDS = [
     ),
     Guard(
         "a removed leader steps down",
-        "test_membership::test_removed_leader_does_not_count_itself_and_steps_down",
+        "core.test_membership::test_removed_leader_does_not_count_itself_and_steps_down",
         (("            elif self.id not in self.configuration.voters:", "            elif False:"),),
     ),
     Guard(
         "no proposals during a transfer",
-        "test_transfer::test_proposals_are_refused_while_leadership_is_handed_over",
+        "core.test_leader_transfer::test_proposals_are_refused_while_leadership_is_handed_over",
         (
             (
                 "        if self.lead_transferee != NO_REPLICA:\n            # Thesis §3.10: or",
@@ -411,12 +411,12 @@ GUARDS = [
     ),
     Guard(
         "a transfer is given up in time",
-        "test_transfer::test_transfer_is_given_up_after_an_election_timeout",
+        "core.test_leader_transfer::test_transfer_is_given_up_after_an_election_timeout",
         (("            if self._transfer_elapsed >= self.config.election_timeout_ticks:", "            if False:"),),
     ),
     Guard(
         "the successor has the whole log",
-        "test_transfer::test_acknowledgement_of_less_than_everything_does_not_start_the_target",
+        "core.test_leader_transfer::test_acknowledgement_of_less_than_everything_does_not_start_the_target",
         (("if progress is not None and progress.match == self.log.last_index:", "if progress is not None:"),),
     ),
 ]
@@ -535,7 +535,7 @@ def test_own_vote_of_an_earlier_campaign() -> None:
 
 def test_figure_8_script() -> None:
     """The script of Figure 8, by its expectations alone."""
-    from tests.raft.script import Script
+    from tests.framework.raft.script import Script
 
     path = Path(__file__).parent / "scripts" / "figure_8_old_entries_are_not_committed_by_counting.txt"
     Script(path.read_text()).render()

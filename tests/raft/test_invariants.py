@@ -7,8 +7,8 @@ import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import Configuration, Entry, EntryKind, HardState, Role
-from tests.raft.cluster import entry, ids
-from tests.raft.invariants import (
+from tests.framework.raft.cluster import entry, ids
+from tests.framework.raft.invariants import (
     GHOST_INVARIANTS,
     STATE_INVARIANTS,
     STEP_INVARIANTS,

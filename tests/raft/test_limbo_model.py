@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.raft.limbo_model import Violation, explore, mend_all
+from tests.framework.raft.limbo_model import Violation, explore, mend_all
 from tests.simulation.zoo import broken
 
 

@@ -12,8 +12,8 @@ from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import Configuration, HardState, SnapshotMeta
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
-from tests.raft.cluster import Checkpoint, Image, MemoryLog, entry, ids
-from tests.raft.invariants import is_quorum
+from tests.framework.raft.cluster import Checkpoint, Image, MemoryLog, entry, ids
+from tests.framework.raft.invariants import is_quorum
 
 
 def log_of(*terms: int, base: tuple[int, int] = (1, 1), applied: int | None = None) -> RaftLog:

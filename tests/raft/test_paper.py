@@ -21,7 +21,7 @@ from raftcache.raft.messages import (
     Role,
     VoteReply,
 )
-from tests.raft.cluster import BOOT_INDEX, ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
+from tests.framework.raft.cluster import BOOT_INDEX, ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
 

@@ -32,8 +32,8 @@ from raftcache.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from tests.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, entry, ids, only
-from tests.raft.invariants import InvariantViolated
+from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, entry, ids, only
+from tests.framework.raft.invariants import InvariantViolated
 
 ONE, TWO, THREE, FOUR = ids(1, 2, 3, 4)
 

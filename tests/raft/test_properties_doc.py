@@ -162,9 +162,9 @@ def test_every_pitfall_test_is_listed_under_its_number() -> None:
 def test_every_theme_test_is_listed() -> None:
     """No test of the themes is without its property in the document."""
     named = {name for _, name in TEST_NAME.findall(DOCUMENT.read_text())}
-    themes = "paper progress elections replication check_quorum reads snapshots membership transfer ready log_tables"
-    for theme in themes.split():
-        assert names_in(f"tests/raft/test_{theme}.py") <= named, names_in(f"tests/raft/test_{theme}.py") - named
+    core = "flow_control elections replication check_quorum reads snapshots membership leader_transfer ready"
+    for file in ("test_paper", "test_log_tables", *(f"core/test_{theme}" for theme in core.split())):
+        assert set() == names_in(f"tests/raft/{file}.py") - named
 
 
 def test_check_notices_a_test_that_does_not_exist() -> None:

@@ -16,7 +16,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange, members_of
 from raftcache.raft.messages import InstallSnapshot, Role
-from tests.raft.cluster import Cluster, ids
+from tests.framework.raft.cluster import Cluster, ids
 
 SEEDS = 40
 STEPS = 2_000

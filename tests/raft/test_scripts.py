@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.raft.script import Script, explanation_of, scripts
+from tests.framework.raft.script import Script, explanation_of, scripts
 
 REWRITE = os.environ.get("RAFTCACHE_REWRITE") == "1"
 SCRIPTS_MIN = 14

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+from tests.framework.processes.cluster import Cluster
+from tests.framework.processes.redis_ports import kill_leader, port_of, serving_redis
 from tests.redis_suites.packages import BUILD, unpacked
 from tests.redis_suites.suites import SUITES
 from tests.redis_suites.verdicts import OUTCOMES, Result, judged, left_out
-from tests.support.cluster import Cluster
-from tests.support.redis_ports import kill_leader, port_of, serving_redis
 
 KILL_SECONDS = 10
 REPEATS_MAX = 2

@@ -12,11 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.framework.processes.cluster import Cluster, wait_until
+from tests.framework.processes.nodejs import needs_node
+from tests.framework.processes.ports import free_port
+from tests.framework.processes.redis_ports import kill_leader, port_of, serving_redis
 from tests.redis_suites.packages import PYTHON, TOP
-from tests.support.cluster import Cluster, wait_until
-from tests.support.nodejs import needs_node
-from tests.support.ports import free_port
-from tests.support.redis_ports import kill_leader, port_of, serving_redis
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("redis_examples")]
 

@@ -8,19 +8,19 @@ from typing import NoReturn
 
 import pytest
 
+from raftcache.catalog.metadata import Directory, DirectoryNode
 from raftcache.clock import SystemClock
 from raftcache.errors import IdentityMismatch, RaftCacheError, Unavailable
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.node.directory import Directory, DirectoryNode
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
 from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
 from raftcache.server.peer_handler import EARLY_NS, SETTLED_NS, HostHandler
 from raftcache.storage.data_directory import ADDRESSES, DataDirectory
-from raftcache.storage.disk import exit_process
+from raftcache.storage.fs.disk import exit_process
 from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile
-from tests.simulation.background import run_inline
-from tests.simulation.clock import ManualClock
-from tests.simulation.disk import SimulatedDisk
+from tests.framework.fakes.background import run_inline
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.fakes.disk import SimulatedDisk
 
 TWO = NodeId(2)
 MOVED = ("10.0.0.2", 7401)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from raftcache.config.settings import Config, Listen, Node
-from raftcache.server.admin_http import Request
-from raftcache.server.host_pages import HostPages, host_checks, merge_metrics
+from raftcache.server.http.server import Request
+from raftcache.server.http.supervisor_pages import HostPages, host_checks, merge_metrics
 from raftcache.server.supervisor import next_pause
-from tests.support.ports import free_port
+from tests.framework.processes.ports import free_port
 
 READY = "ready\n"
 OUTSIDE = "[-] cluster: this node does not belong to a cluster yet\nnot ready\n"

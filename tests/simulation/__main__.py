@@ -8,10 +8,10 @@ import sys
 import time
 from dataclasses import dataclass, field, replace
 
-from tests.simulation.lanes import Lanes
-from tests.simulation.plan import BUDGETS, Plan, draw_plan
+from tests.simulation.faults.plan import BUDGETS, Plan, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.shrink import shrink
+from tests.simulation.world.timeline import Lanes
 
 
 @dataclass(slots=True)

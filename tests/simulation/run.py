@@ -7,20 +7,20 @@ import hashlib
 import traceback
 from dataclasses import dataclass, field
 
-from raftcache.node.settings import MS
-from tests.simulation.clients import Client, StaleReader
-from tests.simulation.convergence import miscounted, not_converged, run_until
-from tests.simulation.counters import Counter
-from tests.simulation.faults import inject
-from tests.simulation.features import features_of
-from tests.simulation.history import violations
-from tests.simulation.lanes import Lanes
-from tests.simulation.liveness import heal_a_majority
-from tests.simulation.operator import Operator
-from tests.simulation.pipelines import Pipeline
-from tests.simulation.plan import Plan
-from tests.simulation.steering import unhealed
-from tests.simulation.world import Problem, World
+from raftcache.shard.settings import MS
+from tests.simulation.checkers.convergence import miscounted, not_converged, run_until
+from tests.simulation.checkers.history import violations
+from tests.simulation.checkers.liveness import heal_a_majority
+from tests.simulation.faults.inject import inject
+from tests.simulation.faults.plan import Plan
+from tests.simulation.workloads.clients import Client, StaleReader
+from tests.simulation.workloads.counters import Counter
+from tests.simulation.workloads.features import features_of
+from tests.simulation.workloads.jobs import unhealed
+from tests.simulation.workloads.operator import Operator
+from tests.simulation.workloads.pipelines import Pipeline
+from tests.simulation.world.timeline import Lanes
+from tests.simulation.world.world import Problem, World
 
 HEAL_MS = 20_000
 """Within this, after everything healed, every shard has a leader, every change of membership has come to its end, all

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.simulation.plan import Plan
+from tests.simulation.faults.plan import Plan
 from tests.simulation.run import run
-from tests.simulation.world import Problem
+from tests.simulation.world.world import Problem
 
 BUDGET_S = 120.0
 

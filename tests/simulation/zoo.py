@@ -20,43 +20,13 @@ from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any
 
+from raftcache.catalog.changes import job_steps, membership
+from raftcache.catalog.metadata import DirectoryNode
+from raftcache.catalog.placement import Site
+from raftcache.controller import node_replacement, quota_allocator, quota_shares
+from raftcache.controller.balancer import planner, score
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
-from raftcache.kv import layout, leases, sessions
-from raftcache.kv.key_table import NO_PAUSE, KeyTable
-from raftcache.kv.lifetime import Lifetime
-from raftcache.kv.machine import Machine
-from raftcache.kv.operations import SessionStamp
-from raftcache.kv.sessions import Session, Sessions
-from raftcache.node import (
-    allotting,
-    limbo,
-    membership,
-    node_log,
-    op_steps,
-    planner,
-    scales,
-    shares,
-    succession,
-    watches,
-)
-from raftcache.node import reads as node_reads
-from raftcache.node.directory import DirectoryNode
-from raftcache.node.disk_room import DiskRoom
-from raftcache.node.feed import Feed
-from raftcache.node.leaderships import Leaderships
-from raftcache.node.lifecycle import Lifecycle
-from raftcache.node.placement import Site
-from raftcache.node.pulses import SentRoll
-from raftcache.node.reads import Reads
-from raftcache.node.replica import Replica
-from raftcache.node.requests import Requests
-from raftcache.node.scrub import Scrub
-from raftcache.node.sleep import Sleep
-from raftcache.node.snapshots import Snapshots
-from raftcache.node.state_upkeep import StateUpkeep
-from raftcache.node.timekeeping import Poll, Timekeeping
-from raftcache.node.watcher import Cursor, Events
-from raftcache.raft import configuration, core, mending
+from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.log import RaftLog
@@ -72,15 +42,40 @@ from raftcache.raft.messages import (
     Role,
 )
 from raftcache.raft.quorum import joint_index, majority_of
-from raftcache.storage import hard_state, wal_format, wal_recovery, wal_salvage
-from raftcache.storage.disk import OsFile
-from raftcache.storage.hard_state import HardStateFiles
-from raftcache.storage.lives import Lives
-from raftcache.storage.replica_log import ReplicaLog
-from raftcache.storage.state import StateStore
-from raftcache.storage.wal import Wal
-from raftcache.storage.wal_format import BatchHeader, Position
-from tests.simulation.disk import SimulatedFile
+from raftcache.shard.cache.clock_sync import Poll, Timekeeping
+from raftcache.shard.raft_groups import log_writer
+from raftcache.shard.raft_groups.coalesced_heartbeats import SentRoll
+from raftcache.shard.raft_groups.leader_transfer import Leaderships
+from raftcache.shard.raft_groups.lifecycle import Lifecycle
+from raftcache.shard.raft_groups.quiesce import Sleep
+from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.repair import log_refill
+from raftcache.shard.repair.scrub import Scrub
+from raftcache.shard.replica import reads as node_reads
+from raftcache.shard.replica.pending_requests import Requests
+from raftcache.shard.replica.reads import Reads
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.flusher import StateUpkeep
+from raftcache.shard.state.snapshots import Snapshots
+from raftcache.shard.watch import hub
+from raftcache.shard.watch.feed import Feed
+from raftcache.shard.watch.watcher import Cursor, Events
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model import layout
+from raftcache.statemachine.model.ttl import Lifetime
+from raftcache.statemachine.operations import SessionStamp
+from raftcache.statemachine.tables import leases, sessions
+from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
+from raftcache.statemachine.tables.sessions import Session, Sessions
+from raftcache.storage.boot_ids import Lives
+from raftcache.storage.fs.disk import OsFile
+from raftcache.storage.state.store import StateStore
+from raftcache.storage.wal import format, hard_state, recovery, salvage
+from raftcache.storage.wal.format import BatchHeader, Position
+from raftcache.storage.wal.hard_state import HardStateFiles
+from raftcache.storage.wal.replica_log import ReplicaLog
+from raftcache.storage.wal.wal import Wal
+from tests.framework.fakes.disk import SimulatedFile
 
 
 class Patches:
@@ -117,7 +112,7 @@ class Bug:
     like: str
     apply: Callable[[Patches], None]
     habitat: str | None = None
-    """Where it is hunted: "model" (`tests/raft/limbo_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
+    """Where it is hunted: "model" (`tests/framework/raft/limbo_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
     "tests": a test that names it catches it, and `make zoo` leaves it out."""
 
 
@@ -198,36 +193,36 @@ def checkpoint_not_synced(patch: Patches) -> None:
 
 @_bug("the log is read back without looking at its checksums", "pitfall 38; NATS, NuRaft #185")
 def log_without_checksums(patch: Patches) -> None:
-    original = wal_format.read_batch
+    original = format.read_batch
 
     def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
         checked = original(content, offset, seed, base)
-        if checked is not None or offset + wal_format.BATCH_HEADER_BYTES > len(content):
+        if checked is not None or offset + format.BATCH_HEADER_BYTES > len(content):
             return checked
-        crc, magic, length, previous, sequence, synced, _, _ = wal_format._BATCH_HEADER.unpack_from(content, offset)
-        end = offset + wal_format.BATCH_HEADER_BYTES + length
-        if magic != wal_format.BATCH_MAGIC or end > len(content):
+        crc, magic, length, previous, sequence, synced, _, _ = format._BATCH_HEADER.unpack_from(content, offset)
+        end = offset + format.BATCH_HEADER_BYTES + length
+        if magic != format.BATCH_MAGIC or end > len(content):
             return None
         return BatchHeader(offset, end, crc, previous, sequence, synced)
 
-    patch.set(wal_recovery, "read_batch", read_batch)
+    patch.set(recovery, "read_batch", read_batch)
 
 
 @_bug("recovery does not cut what a new leader replaced", "pitfall 26; etcd #22442")
 def truncation_not_replayed(patch: Patches) -> None:
-    original = wal_recovery._Replay._entries
+    original = recovery._Replay._entries
 
     def keep(self: Any, record: Any, segment: int) -> None:
         log = self._recovered.logs[record.replica]
         if record.moved or record.first_index > log.last_index():
             original(self, record, segment)
 
-    patch.set(wal_recovery._Replay, "_entries", keep)
+    patch.set(recovery._Replay, "_entries", keep)
 
 
 @_bug("recovery does not read what later batches say was synced", "a torn tail that was acknowledged; found by review")
 def watermarks_ignored(patch: Patches) -> None:
-    original = wal_format.read_batch
+    original = format.read_batch
 
     def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
         found = original(content, offset, seed, base)
@@ -235,7 +230,7 @@ def watermarks_ignored(patch: Patches) -> None:
             return None
         return BatchHeader(found.offset, found.end, found.crc, found.previous_crc, found.sequence, Position(0))
 
-    patch.set(wal_recovery, "read_batch", read_batch)
+    patch.set(recovery, "read_batch", read_batch)
 
 
 # --- Repair of the log ------------------------------------------------------------------------------------------------
@@ -248,11 +243,11 @@ def damage_cut_silently(patch: Patches) -> None:
 
 @_bug(
     "a flipped bit in the newest batch is taken for a torn tail",
-    "release 0.3.0; tests/simulation/test_damage.py",
+    "release 0.3.0; tests/simulation/seeds/test_damage.py",
     "tests",
 )
 def last_batch_taken_for_torn(patch: Patches) -> None:
-    patch.set(wal_recovery, "is_damaged_batch", lambda content, offset: False)
+    patch.set(recovery, "is_damaged_batch", lambda content, offset: False)
 
 
 @_bug("a restart ends limbo", "a floor that lives in memory", "minority")
@@ -267,11 +262,11 @@ def gap_hides_nothing(patch: Patches) -> None:
         def clear(self) -> None:
             pass
 
-    def read_ends(self: wal_salvage._Salvage, ends: dict[ReplicaId, tuple[Term, Index]]) -> None:
+    def read_ends(self: salvage._Salvage, ends: dict[ReplicaId, tuple[Term, Index]]) -> None:
         original(self, ends)
         self._certain = NeverCleared(self._certain)
 
-    original = patch.set(wal_salvage._Salvage, "_read_ends", read_ends)
+    original = patch.set(salvage._Salvage, "_read_ends", read_ends)
 
 
 @_bug("sound entries behind a gap are thrown away", "truncation at the first bad record", "scattered")
@@ -281,7 +276,7 @@ def remnants_dropped(patch: Patches) -> None:
 
 @_bug("only a leader refills a damaged log", "limbo without protocol-aware recovery", "scattered")
 def no_mending(patch: Patches) -> None:
-    for module in (mending, limbo):
+    for module in (log_repair, log_refill):
         patch.set(module, "next_fetch", lambda committed, own, offers, floor: None)
 
 
@@ -305,7 +300,7 @@ def one_hard_state_copy(patch: Patches) -> None:
 
 @_bug("a batch's checksum does not cover its segment", "a doubled or swapped file passes", "minority")
 def checksum_without_segment(patch: Patches) -> None:
-    patch.set(wal_format, "_SEED", struct.Struct("<Q?"))
+    patch.set(format, "_SEED", struct.Struct("<Q?"))
 
 
 @_bug("damage below a checkpoint costs the entries after it", "limbo without need", "tests")
@@ -325,10 +320,10 @@ def limbo_campaigns(patch: Patches) -> None:
 
 @_bug("mending replaces entries of a sound log", "they may be acknowledged", "model")
 def sound_log_mended(patch: Patches) -> None:
-    patch.set(Raft, "mend", _with_floor((Term(mending.OPEN_END), mending.OPEN_END), Raft.mend))
+    patch.set(Raft, "mend", _with_floor((Term(log_repair.OPEN_END), log_repair.OPEN_END), Raft.mend))
 
 
-def _with_floor(floor: mending.LogEnd | None, method: Callable[..., Any]) -> Callable[..., Any]:
+def _with_floor(floor: log_repair.LogEnd | None, method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def deceived(self: Raft, *arguments: Any) -> Any:
         true, self.vote_floor = self.vote_floor, floor
@@ -350,7 +345,7 @@ def floor_forgotten_early(patch: Patches) -> None:
 
 @_bug("a deposed leader lowers a floor", "it does not know what its successors were promised", "model")
 def floor_lowered_by_anybody(patch: Patches) -> None:
-    def lower_floor(self: Raft, end: mending.LogEnd) -> None:
+    def lower_floor(self: Raft, end: log_repair.LogEnd) -> None:
         self.vote_floor = self.vote_floor and min(self.vote_floor, end)
 
     patch.set(Raft, "lower_floor", lower_floor)
@@ -622,18 +617,18 @@ def slow_watcher_skipped(patch: Patches) -> None:
 
 @_bug("a watcher that comes back goes on from now", "Redis: keyspace notifications are lost between connections")
 def watch_resumes_from_now(patch: Patches) -> None:
-    patch.set(watches, "Cursor", lambda *given, from_now: Cursor(*given, from_now=True))
+    patch.set(hub, "Cursor", lambda *given, from_now: Cursor(*given, from_now=True))
 
 
 @_bug("a watcher begins at the revision of the nearest replica", "a follower that lags reports old writes as news")
 def now_of_a_follower(patch: Patches) -> None:
-    def confirm(self: watches.Watches, feed: Feed, cursors: list[Cursor], reply: Any) -> Any:
+    def confirm(self: hub.Watches, feed: Feed, cursors: list[Cursor], reply: Any) -> Any:
         replica = self._places.local(feed.shard)
         if replica is not None and replica.machine is not None and all(cursor.from_now for cursor in cursors):
             reply.result.revision = replica.machine.revision
         return original(self, feed, cursors, reply)
 
-    original = patch.set(watches.Watches, "_confirm", confirm)
+    original = patch.set(hub.Watches, "_confirm", confirm)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------
@@ -774,7 +769,7 @@ def outpaced_disk_unnoticed(patch: Patches) -> None:
 
 @_bug("entries pile up in memory before a stuck disk", "release 0.2.0", "tests")
 def backlog_unbounded(patch: Patches) -> None:
-    patch.set(node_log, "backlogged", lambda waiting, bytes_max: set())
+    patch.set(log_writer, "backlogged", lambda waiting, bytes_max: set())
 
 
 @_bug("a node takes writes until the kernel kills it", "release 0.2.0", "tests")
@@ -848,7 +843,7 @@ def truncated_configuration_stays(patch: Patches) -> None:
 
 @_bug("a shard borrows room before its lender has given it up", "shares add up to the limit at most")
 def share_lent_twice(patch: Patches) -> None:
-    patch.set(allotting, "next_shares", shares.ideal_shares)
+    patch.set(quota_allocator, "next_shares", quota_shares.ideal_shares)
 
 
 # --- Healing and balance ----------------------------------------------------------------------------------------------
@@ -875,10 +870,10 @@ def catalog_not_healed(patch: Patches) -> None:
 
 @_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
 def balance_without_margin(patch: Patches) -> None:
-    patch.set(scales, "MARGIN", 0.5)
+    patch.set(score, "MARGIN", 0.5)
 
 
-# --- The scrub: caught by tests/node/test_scrub.py ----------------------------------------------------------------------
+# --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------
 
 
 @_bug("live records are verified only when a client reads them", "release 0.2.0", "tests")
@@ -902,22 +897,22 @@ def copy_let_in(patch: Patches) -> None:
 
 @_bug(
     "whoever answers at a dead node's address gets its replicas",
-    "addresses are hints; tests/node/test_succession.py",
+    "addresses are hints; tests/controller/test_node_replacement.py",
     "tests",
 )
 def any_stranger_succeeds(patch: Patches) -> None:
-    patch.set(succession, "takes_the_place", lambda directory, listed, found, realm: True)
+    patch.set(node_replacement, "takes_the_place", lambda directory, listed, found, realm: True)
 
 
 @_bug(
     "a queued change begins whoever has died since",
-    "a check holds only when it is made; tests/node/test_op_steps.py",
+    "a check holds only when it is made; tests/catalog/changes/test_job_steps.py",
     "tests",
 )
 def queue_ignores_the_dead(patch: Patches) -> None:
-    patch.set(op_steps, "has_majority", lambda shard, live, without=None: True)
+    patch.set(job_steps, "has_majority", lambda shard, live, without=None: True)
 
 
-@_bug("a voter leaves before its successor has the data", "thesis §4.2.1; tests/node/test_ops.py", "tests")
+@_bug("a voter leaves before its successor has the data", "thesis §4.2.1; tests/controller/test_job_runner.py", "tests")
 def empty_learner_takes_over(patch: Patches) -> None:
     patch.set(membership, "catch_up", lambda raft, learner, lag_entries_max: "")

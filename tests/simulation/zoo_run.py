@@ -13,8 +13,8 @@ import time
 from collections import Counter as Tally
 from dataclasses import dataclass, field
 
-from tests.raft.limbo_model import Violation, explore
-from tests.simulation.plan import draw_plan, leased
+from tests.framework.raft.limbo_model import Violation, explore
+from tests.simulation.faults.plan import draw_plan, leased
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 

@@ -20,11 +20,11 @@ from raftcache.errors import (
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.storage.data_directory import DATA_FORMAT, NO_CLUSTER, DataDirectory
-from raftcache.storage.disk import Disk, OsDisk, read_file, remove_tree
-from raftcache.storage.mirrored import seal
-from raftcache.storage.wal import Wal
-from tests.simulation.disk import SimulatedCrash, SimulatedDisk
-from tests.storage.log_model import SMALL, fatal
+from raftcache.storage.fs.disk import Disk, OsDisk, read_file, remove_tree
+from raftcache.storage.fs.mirrored import seal
+from raftcache.storage.wal.wal import Wal
+from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
+from tests.framework.storage.log_model import SMALL, fatal
 
 C1, C2 = ClusterId(1), ClusterId(2)
 
@@ -89,7 +89,7 @@ def test_the_lock_holds_between_processes(tmp_path: Path) -> None:
         "import sys\n"
         "from raftcache.errors import DataDirectoryInUse\n"
         "from raftcache.storage.data_directory import DataDirectory\n"
-        "from raftcache.storage.disk import OsDisk\n"
+        "from raftcache.storage.fs.disk import OsDisk\n"
         "try:\n"
         "    DataDirectory.open(OsDisk(), sys.argv[1], process_id=1, new_node_id=lambda: 1)\n"
         "except DataDirectoryInUse:\n"

@@ -7,18 +7,18 @@ from random import Random
 
 import pytest
 
+from raftcache.catalog.metadata import Directory, DirectoryNode
 from raftcache.errors import ConfigError, Corruption, PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.directory import Directory, DirectoryNode
-from raftcache.server.home import DiskHome
-from raftcache.server.old_data import OldData
+from raftcache.server.node_files import DiskHome
+from raftcache.server.quarantine_gc import OldData
+from raftcache.storage.boot_ids import LIVES
 from raftcache.storage.data_directory import ADDRESSES, IDENTITY, NO_CLUSTER, DataDirectory, read_identity
-from raftcache.storage.disk import OsDisk, read_file, write_file_atomically
-from raftcache.storage.lives import LIVES
-from raftcache.storage.mirrored import MIRROR, seal, unseal
-from raftcache.storage.set_aside import discard, kept, set_aside
-from tests.simulation.disk import SimulatedCrash, SimulatedDisk
-from tests.storage.log_model import SMALL, fatal
+from raftcache.storage.fs.disk import OsDisk, read_file, write_file_atomically
+from raftcache.storage.fs.mirrored import MIRROR, seal, unseal
+from raftcache.storage.quarantine import discard, kept, set_aside
+from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
+from tests.framework.storage.log_model import SMALL, fatal
 
 OLD, NEW, CLUSTER = NodeId(1), NodeId(2), ClusterId(5)
 ASIDE = "data/set-aside/1"

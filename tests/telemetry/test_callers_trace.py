@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 from google.protobuf.message import Message
 
-from raftcache.edge.handlers import Refusal
-from raftcache.kv.operations import Put, WriteResult
-from raftcache.kv.slots import slot_of
-from raftcache.node.api import Request
-from raftcache.node.tracing import TracedSubmit
+from raftcache.gateway.grpc.server.handlers import Refusal
+from raftcache.shard.replica.tracing import TracedSubmit
+from raftcache.shard.request import Request
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.v1 import kv_pb2, lease_pb2
-from tests.gateway.memory_node import MemoryNode, NobodyPeer
-from tests.gateway.test_kv_service import Caller, get_item, put_item
-from tests.node.nodes import TIMEOUT_NS, Asked, Nodes
+from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
+from tests.framework.nodes.cluster import TIMEOUT_NS, Asked, Nodes
+from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
 from tests.telemetry.test_tracing import recorded
 
 TRACE, CALLER_SPAN = 0x1234567890ABCDEF1234567890ABCDEF, 0x1234567890ABCDEF

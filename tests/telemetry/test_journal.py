@@ -7,11 +7,11 @@ import pytest
 
 from raftcache.server import journal_file
 from raftcache.server.journal_file import EVENTS_FILE, JournalFile
-from raftcache.storage.disk import OsDisk
+from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.events import LIMIT_MAX, Event, EventFilter, without_keys
 from raftcache.telemetry.journal import BYTES_MAX, FOLDS_MAX, SINGLES_MAX, Journal
 from raftcache.telemetry.names import EVENTS, Level
-from raftcache.telemetry.onsets import TROUBLES
+from raftcache.telemetry.problem_times import TROUBLES
 
 ALL = EventFilter(limit=LIMIT_MAX)
 

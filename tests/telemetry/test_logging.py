@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.telemetry.logging import LINES_WAITING_MAX, REPEATING_KEYS_MAX, REPEATS_MAX, WINDOW_NS, Logging
 from raftcache.telemetry.names import EVENTS, Level
-from tests.simulation.clock import ManualClock
+from tests.framework.fakes.clock import ManualClock
 
 
 class Log:

@@ -4,7 +4,7 @@ import asyncio
 
 from raftcache.telemetry.loop_lag import INTERVAL_SECONDS, LoopLag
 from raftcache.telemetry.metrics import NS_PER_SECOND
-from tests.simulation.clock import ManualClock
+from tests.framework.fakes.clock import ManualClock
 
 
 class Observed:

@@ -10,8 +10,8 @@ from raftcache.errors import ProtocolError, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Append, Entry, EntryKind, Heartbeat, HeartbeatReply, Message, TimeoutNow
 from raftcache.transport.codec import SECTION_VERSION, decode_section, encode_head, encode_message
-from tests.support.sections import section as encode
-from tests.transport.strategies import MESSAGES, sections, shards
+from tests.framework.network.message_strategies import MESSAGES, sections, shards
+from tests.framework.network.raft_messages import section as encode
 
 
 def wire_order(message: tuple[ShardId, Message]) -> int:

@@ -5,7 +5,7 @@ from raftcache.raft.messages import Append, AppendReply, Heartbeat, HeartbeatRep
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType
 from raftcache.transport.outbox import SECTION_BYTES_MAX, TURN_BYTES, URGENT_BYTES_MAX, Call, Outbox
-from tests.transport.network import append, heartbeat
+from tests.framework.network.peers import append, heartbeat
 
 MIB = 1 << 20
 

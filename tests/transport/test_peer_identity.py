@@ -7,7 +7,6 @@ import pytest
 
 from raftcache.errors import IdentityMismatch, Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId
-from raftcache.transport.calls import Status
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     NO_CLUSTER,
@@ -16,8 +15,8 @@ from raftcache.transport.handshake import (
     decode_refusal,
     encode_refusal,
 )
-from tests.support.sections import section
-from tests.transport.network import (
+from raftcache.transport.requests import Status
+from tests.framework.network.peers import (
     CLUSTER,
     FAST,
     KIND_ECHO,
@@ -30,6 +29,7 @@ from tests.transport.network import (
     rig,
     soon_ns,
 )
+from tests.framework.network.raft_messages import section
 
 TWO = NodeId(2)
 

@@ -14,10 +14,9 @@ from raftcache.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Append, Heartbeat, Message, VoteReply
 from raftcache.transport.frames import FrameType, encode_frame
 from raftcache.transport.handshake import decode_refusal
-from raftcache.transport.links import LinkState
 from raftcache.transport.local_node import PeerSettings
-from tests.support.sections import section
-from tests.transport.network import (
+from raftcache.transport.outbound import LinkState
+from tests.framework.network.peers import (
     FAST,
     KIND_ECHO,
     HandPeer,
@@ -29,6 +28,7 @@ from tests.transport.network import (
     soon_ns,
     until_blocked,
 )
+from tests.framework.network.raft_messages import section
 
 MIB = 1 << 20
 TWO = NodeId(2)

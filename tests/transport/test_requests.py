@@ -16,13 +16,13 @@ from raftcache.errors import (
 )
 from raftcache.ids import NodeId, ShardId
 from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget
-from raftcache.transport import accepted, calls
-from raftcache.transport.accepted import SMALL_ANSWER_BYTES
-from raftcache.transport.calls import CALL_OVERHEAD_BYTES, Status, decode_request, encode_goodbye, encode_response
+from raftcache.transport import inbound, requests
 from raftcache.transport.frames import FrameType
+from raftcache.transport.inbound import SMALL_ANSWER_BYTES
 from raftcache.transport.local_node import Respond
-from tests.simulation.clock import ManualClock
-from tests.transport.network import (
+from raftcache.transport.requests import CALL_OVERHEAD_BYTES, Status, decode_request, encode_goodbye, encode_response
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.network.peers import (
     FAST,
     KIND_ECHO,
     HandPeer,
@@ -228,7 +228,7 @@ async def test_answer_larger_than_a_frame_comes_in_parts(more: int) -> None:
 @pytest.mark.interpreted
 async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was carried out; only the answer does not fit."""
-    monkeypatch.setattr(accepted, "ANSWER_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(inbound, "ANSWER_BYTES_MAX", 2 * MIB)
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
         two.answering = False
@@ -261,7 +261,7 @@ async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -
 @pytest.mark.interpreted
 async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parts are kept, so there is a limit to them."""
-    monkeypatch.setattr(calls, "ANSWER_BYTES_MAX", 1_000)
+    monkeypatch.setattr(requests, "ANSWER_BYTES_MAX", 1_000)
 
     async def play(peer: HandPeer) -> None:
         await peer.accept(2)

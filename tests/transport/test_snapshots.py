@@ -12,17 +12,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache import dialing
 from raftcache.errors import ProtocolError, RaftCacheError, StorageFull, UnsupportedVersion
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.net import dial
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, TimeoutNow
 from raftcache.transport.codec import encode_message
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import Purpose
 from raftcache.transport.snapshots import SnapshotSink, decode_begin, encode_begin
-from tests.support.addresses import silent_port
-from tests.transport.network import FAST, HandPeer, Node, Rig, hand_identity, heartbeat, listen_by_hand, rig
-from tests.transport.strategies import install_snapshots, shards, u64
+from tests.framework.network.message_strategies import install_snapshots, shards, u64
+from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, heartbeat, listen_by_hand, rig
+from tests.framework.network.unreachable import silent_port
 
 MIB = 1 << 20
 CHUNK_BYTES = 128 << 10
@@ -151,7 +151,7 @@ async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
 async def test_a_node_is_reached_by_whichever_of_its_addresses_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its name has another one, which swallows packets: for messages and for snapshots (RFC 8305)."""
     receiver = Receiver()
-    resolve = dialing._resolve
+    resolve = dial._resolve
     with contextlib.ExitStack() as held:
         (dead,) = await resolve(asyncio.get_running_loop(), "127.0.0.1", silent_port(held))
 
@@ -162,7 +162,7 @@ async def test_a_node_is_reached_by_whichever_of_its_addresses_answers(monkeypat
             asked += 1
             return [dead, *await resolve(*name)]
 
-        monkeypatch.setattr(dialing, "_resolve", several)
+        monkeypatch.setattr(dial, "_resolve", several)
         async with rig() as net:
             one, two = await one_and_receiver(net, receiver)
             await one.beat_until(2, lambda: bool(two.messages))

@@ -11,18 +11,18 @@ from cryptography import x509
 
 from raftcache.errors import ConfigError
 from raftcache.ids import NodeId, ShardId
-from raftcache.raft.messages import InstallSnapshot
-from raftcache.server.certs import Issued, create_authority, issue_client, issue_node
-from raftcache.transport.snapshots import SnapshotSink
-from raftcache.transport.tls import (
+from raftcache.net.tls import (
     PeerTls,
     TlsFiles,
     client_port_tls,
     first_to_expire,
     peer_tls,
 )
-from raftcache.transport.tls_server import described
-from tests.transport.network import Node, outcome, rig, soon_ns
+from raftcache.net.tls_server import described
+from raftcache.raft.messages import InstallSnapshot
+from raftcache.server.system.dev_ca import Issued, create_authority, issue_client, issue_node
+from raftcache.transport.snapshots import SnapshotSink
+from tests.framework.network.peers import Node, outcome, rig, soon_ns
 from tests.transport.test_snapshots import Receiver, Source, transfer
 
 TWO = NodeId(2)

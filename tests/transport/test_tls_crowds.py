@@ -6,10 +6,10 @@ import ssl
 
 import pytest
 
-from raftcache.transport import tls_server
-from raftcache.transport.tls import ClientPortTls
-from raftcache.transport.tls_server import TlsServer
-from tests.edge.certificates import Authority
+from raftcache.net import tls_server
+from raftcache.net.tls import ClientPortTls
+from raftcache.net.tls_server import TlsServer
+from tests.framework.network.certificates import Authority
 
 STRANGERS = 100
 HANDSHAKES_MAX = 4

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from faults.campaigns.ledger import Ledger, Writer
 from faults.campaigns.results import WRITES, Results, Round
-from faults.cluster import REPLICAS, Cluster
 from faults.incident import SCRUBBING
-from faults.processes import wait_until
 from faults.runner import HARNESS_ERRORS, compare_replicas
 from faults.scene import Scene
+from faults.system.cluster import REPLICAS, Cluster
+from faults.system.processes import wait_until
 from raftcache import AsyncClient, RaftCacheError
 from raftcache.version import VERSION
 

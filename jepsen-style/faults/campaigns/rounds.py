@@ -10,11 +10,11 @@ from functools import partial
 
 from faults.campaigns.conduct import Campaign, Play, Stage
 from faults.campaigns.results import FAILED, Results, Round, Trial
-from faults.cluster import LAG_UNDER_LOAD
-from faults.damage import FLIP, MIDDLE, OLD, TAIL, WAYS
 from faults.incident import Incident
 from faults.nemeses import NEMESES
 from faults.nemeses.damage import PLACES_MAX
+from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.damage import FLIP, MIDDLE, OLD, TAIL, WAYS
 
 FLIPS_PER_OTHER = 20
 """For each of the four other ways: 200 places beside 1,000 flips."""

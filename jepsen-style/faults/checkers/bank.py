@@ -6,8 +6,8 @@ witness check's to say, by replaying them.
 
 from collections.abc import Mapping, Sequence
 
-from faults.checkers.calls import NotJudged, by_key, judged_by_key, merge_attempts
-from faults.checkers.models import accounts, transfer
+from faults.checkers.linearizability.calls import NotJudged, by_key, judged_by_key, merge_attempts
+from faults.checkers.linearizability.models import accounts, transfer
 from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
 

@@ -10,9 +10,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-from faults.checkers.calls import NotJudged, by_key, judged_by_key, merge_attempts
-from faults.checkers.models import number
-from faults.checkers.realtime import preceded
+from faults.checkers.linearizability.calls import NotJudged, by_key, judged_by_key, merge_attempts
+from faults.checkers.linearizability.models import number
+from faults.checkers.linearizability.realtime import preceded
 from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
 

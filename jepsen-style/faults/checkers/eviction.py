@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from faults.checkers.calls import by_key, judged_by_key
+from faults.checkers.linearizability.calls import by_key, judged_by_key
 from faults.checkers.verdict import Budget, Verdict, ok, unknown, violation
 from faults.history import Json, Op
 

@@ -5,7 +5,7 @@ All nodes share this machine's monotonic clock, and so do the clients: times com
 
 from collections.abc import Mapping, Sequence
 
-from faults.checkers.calls import by_key, judged_by_key
+from faults.checkers.linearizability.calls import by_key, judged_by_key
 from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
 

@@ -4,19 +4,19 @@ from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
 from faults.checkers.bank import check_bank
-from faults.checkers.calls import by_key
 from faults.checkers.counter import check_counter
 from faults.checkers.eviction import check_eviction
 from faults.checkers.expiry import check_expiry
 from faults.checkers.form import check_form
 from faults.checkers.leases import check_leases, check_locks
-from faults.checkers.objects import check_list, check_register
+from faults.checkers.linearizability.calls import by_key
+from faults.checkers.linearizability.objects import check_list, check_register
+from faults.checkers.linearizability.witness import check_index_order, check_witness
 from faults.checkers.sessions import check_sessions
 from faults.checkers.sets import check_set
 from faults.checkers.stale import check_stale_reads
 from faults.checkers.verdict import Budget, Verdict
 from faults.checkers.watch import check_watch
-from faults.checkers.witness import check_index_order, check_witness
 from faults.history import Op
 
 Thing: TypeAlias = Literal["register", "list", "counter", "set", "bank"]

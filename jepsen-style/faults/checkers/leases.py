@@ -6,8 +6,8 @@ Times compare as in `expiry`. The ids of the leases that claim one lock rise wit
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
-from faults.checkers.calls import NEVER, by_key, judged_by_key
 from faults.checkers.expiry import LATE_NS_MAX, MS, ROUNDING_NS
+from faults.checkers.linearizability.calls import NEVER, by_key, judged_by_key
 from faults.checkers.verdict import Verdict, ok, unknown
 from faults.history import Json, Op
 

@@ -11,8 +11,8 @@ from collections.abc import Hashable, Sequence
 from itertools import pairwise
 from typing import TypeAlias
 
-from faults.checkers.calls import merge_attempts
-from faults.checkers.realtime import preceded
+from faults.checkers.linearizability.calls import merge_attempts
+from faults.checkers.linearizability.realtime import preceded
 from faults.checkers.verdict import Budget, Verdict, ok, unknown, violation
 from faults.history import Op
 

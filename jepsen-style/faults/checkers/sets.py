@@ -2,8 +2,8 @@
 
 from collections.abc import Hashable, Sequence
 
-from faults.checkers.calls import NEVER, NotJudged, by_key, judged_by_key, merge_attempts
-from faults.checkers.models import elements, name_of
+from faults.checkers.linearizability.calls import NEVER, NotJudged, by_key, judged_by_key, merge_attempts
+from faults.checkers.linearizability.models import elements, name_of
 from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
 

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from faults.checkers.calls import Model, calls_of, prune
-from faults.checkers.models import ListModel, elements, name_of
-from faults.checkers.search import search
+from faults.checkers.linearizability.calls import Model, calls_of, prune
+from faults.checkers.linearizability.models import ListModel, elements, name_of
+from faults.checkers.linearizability.search import search
 from faults.checkers.verdict import Budget
 from faults.history import Json, Op
 

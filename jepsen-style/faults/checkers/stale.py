@@ -8,9 +8,18 @@ other began.
 
 from collections.abc import Hashable, Sequence
 
-from faults.checkers.calls import Call, Model, NotJudged, by_key, calls_of, merge_attempts, refused_writes, writers
-from faults.checkers.models import RegisterModel, model_for, name_of
-from faults.checkers.realtime import preceded
+from faults.checkers.linearizability.calls import (
+    Call,
+    Model,
+    NotJudged,
+    by_key,
+    calls_of,
+    merge_attempts,
+    refused_writes,
+    writers,
+)
+from faults.checkers.linearizability.models import RegisterModel, model_for, name_of
+from faults.checkers.linearizability.realtime import preceded
 from faults.checkers.verdict import Budget, Verdict, ok, unknown, violation
 from faults.history import Op
 

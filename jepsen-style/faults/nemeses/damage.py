@@ -1,4 +1,4 @@
-"""Files that are not what was written to them (`faults/damage.py`), and directories that are not what they were.
+"""Files that are not what was written to them (`faults/system/damage.py`), and directories that are not what they were.
 
 One node at a time, and the next one only when the cluster is healthy again. So nothing may be lost, and nobody has to help.
 """
@@ -6,10 +6,10 @@ One node at a time, and the next one only when the cluster is healthy again. So 
 from collections.abc import AsyncIterator
 from functools import partial
 
-from faults.damage import FLIP, WAYS
 from faults.incident import SCRUBBING, Incident
 from faults.nemeses.nemesis import nemesis
 from faults.scene import Scene
+from faults.system.damage import FLIP, WAYS
 
 PLACES_MAX = 10
 

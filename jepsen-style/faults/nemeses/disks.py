@@ -1,12 +1,12 @@
-"""Disks that lose power, fail, or are full (`faults/disks.py`). All of them need root."""
+"""Disks that lose power, fail, or are full (`faults/system/disks.py`). All of them need root."""
 
 from collections.abc import AsyncIterator, Sequence
 
-from faults.disks import Loop, Thin
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.processes import Node, came_true
 from faults.scene import Scene
+from faults.system.disks import Loop, Thin
+from faults.system.processes import Node, came_true
 
 FATAL_STATUS = 70
 """How a node ends by itself after a failed sync."""

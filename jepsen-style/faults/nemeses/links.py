@@ -3,9 +3,9 @@
 from collections.abc import AsyncIterator, Iterable
 
 from faults.nemeses.nemesis import nemesis
-from faults.network import worsen
-from faults.proxy import Link
 from faults.scene import Scene
+from faults.system.network import worsen
+from faults.system.proxy import Link
 
 
 async def _bad(scene: Scene, links: Iterable[Link], said: str) -> AsyncIterator[str]:

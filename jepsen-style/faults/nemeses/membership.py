@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Coroutine
 
 import grpc
 
-from faults.failpoints import MEMBERSHIP_POINTS
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.processes import Node
 from faults.scene import Scene
+from faults.system.failpoints import MEMBERSHIP_POINTS
+from faults.system.processes import Node
 from raftcache.admin.v1 import admin_pb2
 
 

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 
-from faults.cluster import LAG_UNDER_LOAD
 from faults.nemeses.nemesis import nemesis
-from faults.processes import Node
 from faults.scene import Scene
+from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.processes import Node
 
 
 async def _dead(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:

@@ -8,15 +8,15 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from functools import partial
 
-from faults.cluster import LAG_UNDER_LOAD
-from faults.disks import Loop
-from faults.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
 from faults.nemeses.nemesis import nemesis
-from faults.processes import Node, came_true
 from faults.scene import Scene
+from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.disks import Loop
+from faults.system.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
+from faults.system.processes import Node, came_true
 from raftcache.admin.v1 import admin_pb2
 from raftcache.version import VERSION
-from tests.support.releases import NEXT, NEXT_LEVEL, ORDER
+from tests.framework.processes.releases import NEXT, NEXT_LEVEL, ORDER
 
 MOVE_POINTS = (*MEMBERSHIP_POINTS, *SNAPSHOT_POINTS)
 FAILPOINT_SECONDS = 8.0

@@ -2,9 +2,9 @@
 
 from collections.abc import AsyncIterator
 
-from faults import namespace
 from faults.nemeses.nemesis import nemesis
 from faults.scene import Scene
+from faults.system import namespace
 
 
 async def _dropped(scene: Scene, pairs: list[tuple[str, str]], said: str) -> AsyncIterator[str]:

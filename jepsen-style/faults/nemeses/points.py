@@ -3,11 +3,11 @@
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 
-from faults.failpoints import ORDINARY_POINTS, SNAPSHOT_POINTS, START_POINTS
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.processes import Node, came_true
 from faults.scene import Scene
+from faults.system.failpoints import ORDINARY_POINTS, SNAPSHOT_POINTS, START_POINTS
+from faults.system.processes import Node, came_true
 
 PASSES_MAX = 30
 START_PASSES_MAX = 3

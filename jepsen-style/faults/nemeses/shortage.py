@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import AsyncIterator
 
-from faults.disks import Loop
 from faults.nemeses.nemesis import nemesis
-from faults.processes import Node, came_true
 from faults.scene import Scene
+from faults.system.disks import Loop
+from faults.system.processes import Node, came_true
 
 REACTION_SECONDS = 20.0
 """It takes about one; a busy machine must not fail the run."""

@@ -7,7 +7,7 @@ from functools import partial
 
 from faults.checkers import Verdict
 from faults.checkers.eviction import check_eviction
-from faults.checkers.witness import check_index_order
+from faults.checkers.linearizability.witness import check_index_order
 from faults.clients import Client, Outcome, Wanted, encode, value_of_get
 from faults.history import Op
 from faults.workloads.workload import PAUSE_SECONDS, Workload, pause_unless, until_answered

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from faults.checkers import Verdict
 from faults.checkers.expiry import check_expiry
-from faults.checkers.witness import check_index_order
+from faults.checkers.linearizability.witness import check_index_order
 from faults.clients import Client, Outcome, Wanted
 from faults.history import Op
 from faults.workloads.workload import Workload, pause_unless

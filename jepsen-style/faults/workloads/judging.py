@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 from faults.checkers.bank import check_bank
 from faults.checkers.counter import check_counter
-from faults.checkers.objects import check_list, check_register
+from faults.checkers.linearizability.objects import check_list, check_register
+from faults.checkers.linearizability.witness import check_index_order, check_witness
 from faults.checkers.sessions import check_sessions
 from faults.checkers.sets import check_set
 from faults.checkers.stale import check_stale_reads
 from faults.checkers.verdict import Verdict
-from faults.checkers.witness import check_index_order, check_witness
 from faults.history import Op
 
 

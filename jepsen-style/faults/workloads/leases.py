@@ -7,7 +7,7 @@ from typing import Any
 
 from faults.checkers import Verdict
 from faults.checkers.leases import check_leases, check_locks
-from faults.checkers.witness import check_index_order
+from faults.checkers.linearizability.witness import check_index_order
 from faults.clients import Client, Outcome, Wanted, encode, value_of_get
 from faults.history import Op
 from faults.workloads.workload import Workload, pause_unless

@@ -10,7 +10,7 @@ from typing import Any
 from redis.asyncio import Redis
 
 from faults.checkers import Verdict
-from faults.checkers.objects import check_list
+from faults.checkers.linearizability.objects import check_list
 from faults.clients import Client, Outcome, Wanted
 from faults.history import Json, Op
 from faults.workloads.workload import Workload, pause_unless

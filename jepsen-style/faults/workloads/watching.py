@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from functools import partial
 
 from faults.checkers import Verdict
+from faults.checkers.linearizability.witness import check_index_order
 from faults.checkers.watch import HALVES, check_watch
-from faults.checkers.witness import check_index_order
 from faults.clients import Client, Outcome, Wanted
 from faults.history import Json, Op
 from faults.workloads.workload import Workload, pause_unless, until_answered
-from raftcache.kv.position import Position
-from raftcache.kv.slots import slot_of
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.watch_position import Position
 from raftcache.v1 import kv_pb2, watch_pb2
 
 OBJECTS = [f"w{number}" for number in range(6)]

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from itertools import count, permutations
 
-from faults.checkers.calls import NEVER, Call, calls_of
-from faults.checkers.models import Model
+from faults.checkers.linearizability.calls import NEVER, Call, calls_of
+from faults.checkers.linearizability.models import Model
 from faults.history import Json, Op
 
 

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from checkers.histories import Shape, brute_force, cas, list_history, mutate, op, read, register_history, write
 from faults.checkers import Budget
-from faults.checkers.calls import calls_of
-from faults.checkers.models import ListModel, RegisterModel
-from faults.checkers.objects import check_list, check_register
-from faults.checkers.search import search
+from faults.checkers.linearizability.calls import calls_of
+from faults.checkers.linearizability.models import ListModel, RegisterModel
+from faults.checkers.linearizability.objects import check_list, check_register
+from faults.checkers.linearizability.search import search
 from faults.history import Op
 
 seeds = st.integers(0, 2**32)

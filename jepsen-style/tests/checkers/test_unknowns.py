@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from checkers.histories import Shape, cas, list_history, mutate, read, register_history, write
-from faults.checkers.calls import NEVER, Call, Model, calls_of, merge_attempts, prune
-from faults.checkers.models import ListModel, RegisterModel
-from faults.checkers.search import search
+from faults.checkers.linearizability.calls import NEVER, Call, Model, calls_of, merge_attempts, prune
+from faults.checkers.linearizability.models import ListModel, RegisterModel
+from faults.checkers.linearizability.search import search
 from faults.history import Op
 
 seeds = st.integers(0, 2**32)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from checkers.histories import Shape, brute_force, list_history, op, read, register_history, write
 from faults.checkers import Verdict, check_form, check_list, check_register, combine, judge
 from faults.checkers.__main__ import main
-from faults.checkers.models import ListModel, RegisterModel
+from faults.checkers.linearizability.models import ListModel, RegisterModel
 from faults.history import HistoryError, Op, read_history, write_history
 
 seeds = st.integers(0, 2**32)

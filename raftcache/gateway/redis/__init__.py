@@ -4,5 +4,5 @@
      the socket          dispatch,   order    sessions,└─ a job ─► executor at the slot's leader:
                          MULTI       by slot  retries              reads, commands on a view, one `Commit`
 
-`table` says what a command is; `strings`, `keys`, `transactions` and `introspection` define the commands; `front` joins the parts.
+`command_table` says what a command is; `strings`, `keys`, `transactions` and `server` define the commands; `server` joins the parts.
 """

@@ -18,17 +18,17 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcache.addresses import format_address
 from raftcache.clock import NS_PER_MS
-from raftcache.edge.clients import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientPort
-from raftcache.edge.http2_connection import certificate_names
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.client import Client
-from raftcache.gateway.redis.parser import Parser
-from raftcache.gateway.redis.replies import CommandError, encode
+from raftcache.gateway.grpc.server.http2_connection import certificate_names
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientPort
+from raftcache.gateway.redis.dispatch.client import Client
+from raftcache.gateway.redis.protocol.parser import Parser
+from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.net.addresses import format_address
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.front import RedisFront
+    from raftcache.gateway.redis.server import RedisFront
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """Received while earlier commands run; the rest waits in the socket."""

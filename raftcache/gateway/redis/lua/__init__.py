@@ -1,1 +1,1 @@
-"""The process in which `interpreter` runs scripts: `child` starts it, `process` is its program. Nothing here is compiled."""
+"""The process in which `interpreter` runs scripts: `child_process` starts it, `process` is its program. Nothing here is compiled."""

@@ -1,0 +1,186 @@
+"""Small differences, by alternating pairs: `python -m benchmarks.cpu.pairs --help`.
+
+A shared machine changes its speed within minutes, by more than most changes of the code do. So both sides take short turns, and
+the result is the mean ratio of neighbouring turns, with its 95 % confidence interval. Both sides must be the same kind of build.
+
+    --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart, new keys
+    without it     variants of one load in this tree: a batch under a session beside one without, a put with a TTL beside a plain one
+"""
+
+import argparse
+import contextlib
+import itertools
+import math
+import random
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from benchmarks.load.loader import Requests
+from benchmarks.load.messages import framed
+from benchmarks.measure import prometheus
+from benchmarks.measure.systems import BATCH, CALL_SECONDS, GET, PUT, SHARD, Raftcache, raftcache_cluster
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.suite import failures, footprint, lag
+from benchmarks.suite.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, random_requests, unary
+from raftcache.admin.v1 import admin_pb2
+from raftcache.v1 import kv_pb2, types_pb2
+
+TURN_SECONDS = 0.5
+LAG_TURN_SECONDS = 3.0
+BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_TURN = 100, 8, 400
+"""Within `limits.session_window`."""
+RESTART_KEYS = 300_000
+NEW_KEYS = 1_000_000
+
+Turn = Callable[[], float]
+"""Measures once. Less is better."""
+
+
+class Spoiled(Exception):
+    """A load was not what it claims, for example because the leader changed."""
+
+
+def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+    """Second by first: the geometric mean, and the bounds of its 95 % confidence interval. Needs three pairs."""
+    logarithms = [math.log(second / first) for first, second in pairs]
+    student = 1.96 + 2.4 / (len(pairs) - 2)  # Student's t, within 2 %
+    mean, error = statistics.fmean(logarithms), student * statistics.stdev(logarithms) / math.sqrt(len(pairs))
+    return math.exp(mean), math.exp(mean - error), math.exp(mean + error)
+
+
+def compare(what: str, count: int, first: Turn, second: Turn) -> None:
+    """Prints one line. Who goes first alternates."""
+    pairs = []
+    for number in range(count):
+        try:
+            pairs.append((first(), second()) if number % 2 else (second(), first())[::-1])
+        except Spoiled as problems:
+            say(f"  a pair is left out: {problems}")
+    ratio, lo, hi = mean_ratio(pairs)
+    medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
+    say(f"{what:52} {medians[0]:8.2f} {medians[1]:8.2f}   {ratio:.3f} ({lo:.3f} to {hi:.3f}), {len(pairs)} pairs")
+
+
+def cpu_us(
+    system: Raftcache,
+    path: str,
+    requests: Requests,
+    outstanding: int,
+    seconds: float = TURN_SECONDS,
+    operations: int = 1,
+) -> float:
+    """CPU time of all nodes per operation. Raises: `Spoiled`."""
+    plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
+    measured = unary(system, plan, "", path, requests, outstanding, operations=operations, writes=path != GET)
+    if measured.problems:
+        raise Spoiled(measured.problems)
+    return measured.cpu_us
+
+
+# --- Two trees ------------------------------------------------------------------------------------------------------
+
+
+def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> None:
+    """What a change must not make worse."""
+    loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
+
+    def both(what: str, pairs: int, turn: Callable[..., float], *arguments: object) -> None:
+        compare(what, pairs, partial(turn, old, *arguments), partial(turn, new, *arguments))
+
+    for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
+        what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
+        both(what, count, cpu_us, path, loads[path], outstanding)
+    if not slow_count:
+        return
+    both("mean lag of the event loops, puts at 256, ms", slow_count, _lag_ms, loads[PUT])
+    both("kill -9 of the leader to the next write, s", slow_count, _failover_seconds)
+
+
+def _lag_ms(system: Raftcache, puts: Requests) -> float:
+    before = lag.scrape(system)
+    cpu_us(system, PUT, puts, lag.OUTSTANDING, LAG_TURN_SECONDS)
+    after = lag.scrape(system)
+    return 1000 * statistics.fmean(prometheus.mean_between(before[name], after[name], lag.LAG) for name in after)
+
+
+def _failover_seconds(system: Raftcache) -> float:
+    (seconds,) = failures.new_leader(system, 1, lambda _: None)
+    failures.healed(system)
+    return seconds
+
+
+# --- Variants of a load ---------------------------------------------------------------------------------------------
+
+
+def variants(system: Raftcache, count: int) -> None:
+    """What a feature costs those who use it."""
+    plain, stamped = partial(_batches_us, system, stamped=False), partial(_batches_us, system, stamped=True)
+    compare("put of a batch; under a session, CPU us", count, plain, stamped)
+    puts = [partial(cpu_us, system, PUT, _puts(first, ttl_ms), 64) for first, ttl_ms in ((0, None), (KEYS, 3_600_000))]
+    compare("put at 64; with a TTL, CPU us", count, *puts)
+    create = admin_pb2.CreateNamespaceRequest(name="limited", settings=admin_pb2.NamespaceSettings(bytes_max=1 << 40))
+    system.cluster.admin(system.leader_node()).CreateNamespace(create, timeout=CALL_SECONDS)
+    named = partial(cpu_us, system, PUT, _puts(0, None, create.name), 64)
+    compare("put at 64; in a namespace with a quota, CPU us", count, puts[0], named)
+
+
+def _puts(first: int, ttl_ms: int | None, namespace: str = "") -> Requests:
+    keys = random.Random(SEED).sample(keys_of(KEYS // 5, first), KEYS // 5)
+    puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms, namespace=namespace) for key in keys]
+    return itertools.cycle([(0, framed(put.SerializeToString())) for put in puts])
+
+
+def _batches_us(system: Raftcache, *, stamped: bool) -> float:
+    stub = system.cluster.kv(system.leader_node())
+    session = stub.OpenSession(kv_pb2.OpenSessionRequest(shard=SHARD), timeout=CALL_SECONDS).session
+    dice, keys, bodies = random.Random(SEED), keys_of(KEYS), []
+    for first in range(1, BATCHES_PER_TURN * BATCH_PUTS, BATCH_PUTS):
+        batch = kv_pb2.BatchRequest()
+        unacked = max(1, first - BATCHES_OUTSTANDING * BATCH_PUTS)
+        for sequence, key in enumerate(dice.sample(keys, BATCH_PUTS), first):
+            stamp = types_pb2.SessionStamp(session=session, sequence=sequence, first_unacked=unacked)
+            batch.operations.add(put=kv_pb2.PutRequest(key=key, value=VALUE, stamp=stamp if stamped else None))
+        bodies.append((0, framed(batch.SerializeToString())))
+    return cpu_us(system, BATCH, iter(bodies), BATCHES_OUTSTANDING, CALL_SECONDS, BATCH_PUTS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--old", type=Path, metavar="TREE", help="a directory with another `raftcache` package in it")
+    parser.add_argument("--pairs", type=int, default=20, help="of each short measurement (default 20)")
+    parser.add_argument("--slow-pairs", type=int, default=6, help="of those that take seconds (default 6; 0: none)")
+    options = parser.parse_args()
+    numbers = itertools.count()
+    with scratch_directory(TOP / "build") as scratch:
+
+        @contextlib.contextmanager
+        def filled(tree: Path | None, keys: int) -> Iterator[Raftcache]:
+            with raftcache_cluster(scratch / str(next(numbers)), release=tree) as system:
+                if keys:
+                    fill(system, keys_of(keys))
+                yield system
+
+        if options.old is None:
+            with filled(None, KEYS) as system:
+                variants(system, options.pairs)
+            return
+        with filled(options.old.resolve(), KEYS) as old, filled(None, KEYS) as new:
+            trees(old, new, options.pairs, slow_count=options.slow_pairs)
+        if not options.slow_pairs:
+            return
+        with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:
+            turns = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
+            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", options.slow_pairs, *turns)
+
+        def new_keys_seconds(tree: Path | None) -> float:
+            with filled(tree, 0) as system:
+                return fill(system, random.Random(SEED).sample(keys_of(NEW_KEYS), NEW_KEYS)).seconds
+
+        turns = [partial(new_keys_seconds, tree) for tree in (options.old.resolve(), None)]
+        compare(f"{NEW_KEYS:,} new keys in random order, s", options.slow_pairs, *turns)
+
+
+if __name__ == "__main__":
+    main()

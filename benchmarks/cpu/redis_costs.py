@@ -1,0 +1,102 @@
+"""The Redis commands of `request_costs`: sends the loads of `tests/framework/costs/redis_commands.py` to a real node.
+
+The node with little memory disconnects a client that holds too much, before its command runs. Such a load is sent again to a node with
+the memory that the default limits assume, and the longer of the two stalls counts.
+"""
+
+import socket
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from tests.framework.costs.measuring import Cost, bugs_of, cost_of, metered_cluster
+from tests.framework.costs.redis_commands import (
+    END,
+    TEMPLATES,
+    Load,
+    Sizes,
+    combined_loads,
+    encoded,
+    encoded_for_listener,
+    loads_of,
+)
+from tests.framework.processes.cluster import Cluster
+from tests.framework.processes.ports import free_port
+from tests.framework.processes.redis_ports import port_of
+
+QUICK = Sizes(
+    arguments=2_001,
+    step_arguments=500,
+    job_keys=250,
+    job_arguments=2_000,
+    value_bytes=16 << 10,
+    job_bytes=64 << 10,
+    argument_bytes=2 << 20,
+    command_bytes=1 << 20,
+    script_arguments=400,
+    repeats=3,
+)
+LARGE_MEMORY_BYTES = 4 << 30
+TIMEOUT_SECONDS = 600
+
+
+def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Iterator[tuple[str, Cost, str]]:
+    """Yields the name and the cost of each wanted load, and how it ended. Raises: `RuntimeError` if a node logs a bug."""
+    if not any(is_wanted(f"redis {name}:") for name in [*TEMPLATES, "combined"]):
+        return
+    with ExitStack() as stack:
+        small = stack.enter_context(metered_cluster(root / "small", counts_calls=False, settings=_ports()))
+        roomy = {"limits.memory_bytes_max": LARGE_MEMORY_BYTES} | _ports()
+        large = stack.enter_context(metered_cluster(root / "large", counts_calls=False, settings=roomy))
+        for load in _loads(QUICK if quick else Sizes(), is_wanted):
+            cost, answered = _cost_of(small, load)
+            ending = "answered"
+            if not answered:
+                again, answered = _cost_of(large, load)
+                cost = replace(cost, cpu_ns=max(cost.cpu_ns, again.cpu_ns))
+                ending = "answered with more memory" if answered else "disconnected"
+            yield f"redis {load.name}", cost, ending
+        if bugs := bugs_of(small.nodes[0]) + bugs_of(large.nodes[0]):
+            raise RuntimeError(f"the node has logged bugs: {bugs}")
+
+
+def _ports() -> dict[str, object]:
+    return {f"listen.{door}": f"127.0.0.1:{free_port()}" for door in ("redis", "redis_cluster")}
+
+
+def _loads(sizes: Sizes, is_wanted: Callable[[str], bool]) -> Iterator[Load]:
+    for name in TEMPLATES:
+        if is_wanted(f"redis {name}:"):
+            yield from loads_of(name, sizes)
+    if is_wanted("redis combined:"):
+        yield from combined_loads(sizes)
+
+
+def _cost_of(cluster: Cluster, load: Load) -> tuple[Cost, bool]:
+    """Returns the cost of a load, its preparation and its clients' departure, and whether the load was answered to its end."""
+    answered = []
+
+    def connect(door: str = "redis") -> socket.socket:
+        return socket.create_connection(("127.0.0.1", port_of(cluster, door)), TIMEOUT_SECONDS)
+
+    def act() -> None:
+        with ExitStack() as stack:
+            _exchange(stack.enter_context(connect()), encoded([[b"FLUSHALL"], *load.before]))
+            for commands in load.listeners:
+                _exchange(stack.enter_context(connect()), encoded_for_listener(commands))
+            client = stack.enter_context(connect("redis_cluster" if load.cluster_port else "redis"))
+            answered.append(_exchange(client, load.encoded()))
+
+    return cost_of(cluster, act), answered[0]
+
+
+def _exchange(connection: socket.socket, data: bytes) -> bool:
+    """Sends the data while it reads the replies. Returns whether the last reply came before the node closed the connection."""
+    tail = b""
+    with ThreadPoolExecutor(1) as sender, suppress(ConnectionError):
+        sender.submit(connection.sendall, data)
+        while END not in tail and (received := connection.recv(1 << 20)):
+            tail = (tail + received[-100:])[-100:]
+    return END in tail

@@ -1,0 +1,1 @@
+"""Benchmarks of single features, each a program of its own."""

@@ -1,0 +1,61 @@
+"""How long a drain and a decommission take, with and without `ops.bytes-per-second`: `python -m benchmarks.operations.decommission`.
+
+One of three nodes is drained, then its replicas move to a fourth. Times are the cluster's own, from the filing of an op to its end.
+No client writes meanwhile. The rate counts the checkpoints that the new node has received.
+"""
+
+import argparse
+import random
+
+from benchmarks.measure.systems import CALL_SECONDS, Raftcache
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.suite.throughput import SEED, fill, keys_of
+from raftcache.admin.v1 import admin_pb2
+from tests.framework.processes.cluster import Cluster, running, wait_until
+
+MB = 1_000_000
+VALUE_BYTES = 4000
+SETTINGS: dict[str, object] = {"storage.log_bytes_per_checkpoint": 1 << 20}
+"""So that the data travels in snapshots, as that of large shards does. The log after a checkpoint is not limited."""
+
+
+def op_seconds(cluster: Cluster, action: "admin_pb2.NodeAction.ValueType", node: int) -> float:
+    """Files the op, and waits until it is done."""
+    admin = cluster.admin(cluster.nodes[0])
+    filed = admin.ChangeNodes(admin_pb2.ChangeNodesRequest(action=action, nodes=[node]), CALL_SECONDS)
+    request = admin_pb2.GetOpRequest(name=str(filed.op))
+    wait_until(lambda: admin.GetOp(request, CALL_SECONDS).op.state == "done", filed.description)
+    op = admin.GetOp(request, CALL_SECONDS).op
+    return float(op.ended_ms - op.filed_ms) / 1000
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--megabytes", type=int, default=200, help="of values (default 200)")
+    parser.add_argument("--shards", type=int, default=16, help="(default 16)")
+    parser.add_argument("--limit", type=int, default=40, help="MB/s (default 40)")
+    options = parser.parse_args()
+    with (
+        scratch_directory(TOP / "build") as scratch,
+        running(scratch, shards=options.shards, settings=SETTINGS) as cluster,
+    ):
+        system, admin = Raftcache(cluster), cluster.admin(cluster.nodes[0])
+        system.settle()
+        fill(system, keys_of(options.megabytes * MB // VALUE_BYTES), value=random.Random(SEED).randbytes(VALUE_BYTES))
+        for old, limit in zip(cluster.nodes[1:], (0, options.limit * MB), strict=True):
+            admin.ChangeSetting(
+                admin_pb2.ChangeSettingRequest(name="ops.bytes-per-second", value=str(limit)), CALL_SECONDS
+            )
+            leaving, new = cluster.node_id(old), cluster.add_node()
+            cluster.restart(new)
+            admin.JoinNode(admin_pb2.JoinNodeRequest(peer_address=new.peer_address), CALL_SECONDS)
+            drain = op_seconds(cluster, admin_pb2.NODE_ACTION_DRAIN, leaving)
+            moved = op_seconds(cluster, admin_pb2.NODE_ACTION_DECOMMISSION, leaving)
+            old.stop()
+            size = sum(path.stat().st_size for path in new.data.glob("replicas/*/checkpoints/*/state")) / MB
+            pace = f"at most {options.limit} MB/s" if limit else "no limit"
+            say(f"{pace}: drain {drain:.2f} s, decommission {moved:.2f} s, {size:.0f} MB at {size / moved:.1f} MB/s")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,131 @@
+"""How long a node that lost its disk takes to be level again, beside copying the bytes: `python -m benchmarks.operations.refill`.
+
+    refill   from `node replace` by an empty, running node until it votes in every shard and has applied all that is committed
+    copy     a survivor's live states through one TCP connection into a file, and one fsync; nothing is checked
+
+Both begin with a cold page cache, and no client writes meanwhile. They are measured twice: at the pace of a network, which here is
+a limit that both senders keep to, and at the pace of this machine's loopback and disk.
+
+Caveat: the cluster has rested, so little log follows its checkpoints. Applying log is slower than receiving a snapshot.
+"""
+
+import argparse
+import os
+import random
+import shutil
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from benchmarks.measure.systems import CALL_SECONDS, Raftcache
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.suite.throughput import SEED, fill, keys_of
+from raftcache.admin.v1 import admin_pb2
+from tests.framework.processes.cluster import Cluster, running, wait_until
+
+MB = 1_000_000
+BLOCK_BYTES = 1 << 20
+QUIET_SECONDS = 2.0
+LOOK_SECONDS = 0.05
+"""Asking more often would take CPU time from what is measured."""
+
+
+def copy_seconds(files: list[Path], target: Path, bytes_per_second: int) -> float:
+    """The baseline. 0 bytes a second: no limit."""
+
+    def send(address: tuple[str, int]) -> None:
+        sent = 0
+        with socket.create_connection(address) as connection:
+            for path in files:
+                with path.open("rb") as file:
+                    while size := connection.sendfile(file, file.tell(), BLOCK_BYTES):
+                        sent += size
+                        if bytes_per_second:
+                            time.sleep(max(0.0, began + sent / bytes_per_second - time.monotonic()))
+
+    began, block = time.monotonic(), memoryview(bytearray(BLOCK_BYTES))
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as thread:
+        sending = thread.submit(send, server.getsockname())
+        with server.accept()[0] as connection, target.open("wb") as file:
+            while size := connection.recv_into(block):
+                file.write(block[:size])
+            file.flush()
+            os.fsync(file.fileno())
+        sending.result()
+    seconds = time.monotonic() - began
+    target.unlink()
+    return seconds
+
+
+def refill_seconds(cluster: Cluster) -> float:
+    """Replaces the last node, as docs/operating/node-lost.md says."""
+    lost, admin = cluster.node_id(cluster.nodes[-1]), cluster.admin(cluster.nodes[0])
+    cluster.nodes[-1].stop()
+    shutil.rmtree(cluster.nodes[-1].data)
+    new = cluster.add_node()
+    cluster.restart(new)
+    _cool(cluster)
+    began = time.monotonic()
+    admin.ReplaceNode(admin_pb2.ReplaceNodeRequest(nodes=[lost], peer_address=new.peer_address), CALL_SECONDS)
+    joined = cluster.node_id(new)
+
+    def level() -> bool:
+        time.sleep(LOOK_SECONDS)
+        shards = cluster.info().shards
+        votes = [each.membership for shard in shards for each in shard.replicas if each.node == joined].count("voter")
+        committed = sum(shard.commit_index for shard in shards)
+        return votes == len(shards) and new.metric("raftcache_raft_applied_index") >= committed
+
+    wait_until(level, "the new node to be level")
+    seconds = time.monotonic() - began
+    wait_until(lambda: all(each.node != lost for each in cluster.info().nodes), "the lost node to be removed")
+    return seconds
+
+
+def _cool(cluster: Cluster) -> None:
+    """Waits until no checkpoint is being written, and drops the nodes' files from the page cache."""
+    quiet_since = time.monotonic()
+    while time.monotonic() - quiet_since < QUIET_SECONDS:
+        time.sleep(LOOK_SECONDS)
+        if any(cluster.root.glob("*/data/replicas/*/checkpoints/draft-*")):
+            quiet_since = time.monotonic()
+    for name in ("live/data.mdb", "checkpoints/*/state"):
+        for path in cluster.root.glob(f"*/data/replicas/*/{name}"):
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _pace(cluster: Cluster, bytes_per_second: int) -> None:
+    """Restarts the nodes with this limit on all that a node receives: two snapshots at once, if there are several shards."""
+    nodes = [node for node in cluster.nodes if node.running]
+    for node in nodes:
+        node.settings["raft.snapshot_bytes_per_second"] = bytes_per_second // min(2, cluster.shards)
+        node.stop()
+    cluster.restart(*nodes)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--megabytes", type=int, default=1000, help="of values (default 1,000)")
+    parser.add_argument("--value-bytes", type=int, default=4000, help="(default 4,000)")
+    parser.add_argument("--shards", type=int, default=1, help="(default 1)")
+    parser.add_argument("--link", type=int, default=125, help="MB/s of the network (default 125: 1 Gbit/s)")
+    options = parser.parse_args()
+    with scratch_directory(TOP / "build") as scratch, running(scratch, shards=options.shards) as cluster:
+        system = Raftcache(cluster)
+        system.settle()
+        keys = keys_of(options.megabytes * MB // options.value_bytes)
+        fill(system, keys, value=random.Random(SEED).randbytes(options.value_bytes))
+        for pace, bytes_per_second in ((f"{options.link} MB/s", options.link * MB), ("no limit", 0)):
+            _pace(cluster, bytes_per_second)
+            _cool(cluster)
+            files = list(cluster.nodes[0].data.glob("replicas/*/live/data.mdb"))
+            copy, refill = copy_seconds(files, scratch / "copy", bytes_per_second), refill_seconds(cluster)
+            size = sum(path.stat().st_size for path in files)
+            say(f"{size / MB:.0f} MB, {pace}: copy {copy:.2f} s, refill {refill:.2f} s, ratio {refill / copy:.2f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""What clients notice of a leader's disk that becomes a hundred times slower: `python -m benchmarks.operations.slow_disk`.
+
+Puts come at a fixed rate (see `open_loop`) and go to the leader, as the Python client sends them. Sound and slow turns alternate (see
+`pairs`). A slow turn slows the leader's disk down, times the hand-over, and measures while that disk stays slow.
+"""
+
+import argparse
+import contextlib
+import os
+import statistics
+import time
+
+from benchmarks.cpu.pairs import Spoiled, compare
+from benchmarks.measure.statistics import percentile
+from benchmarks.measure.systems import PUT, Raftcache
+from benchmarks.operations.slowed_node import DELAY_VARIABLE, SLOW, SOUND
+from benchmarks.run import TOP, say, scratch_directory
+from benchmarks.suite.open_loop import run_open
+from benchmarks.suite.throughput import keys_of, random_requests
+from tests.framework.processes.cluster import Cluster, Node
+
+KEYS = 10_000
+LOOK_SECONDS = 0.1
+HAND_OVER_SECONDS_MAX = 4.0
+"""Without a hand-over by then (`inf`), the slow leader is measured."""
+
+
+class Turns:
+    """Each returns the p99 of puts, in milliseconds."""
+
+    def __init__(self, system: Raftcache, *, rate: int, seconds: float) -> None:
+        self.hand_overs: list[float] = []
+        self.slow_syncs_ms: list[float] = []
+        """As the slowed node measured them: proof of the fault."""
+        self._system, self._rate, self._seconds = system, rate, seconds
+        _, self._puts = random_requests(system, "put", keys_of(KEYS))
+
+    def sound(self) -> float:
+        result, _ = run_open(self._system.leader(), PUT, self._puts, rate=self._rate, seconds=self._seconds)
+        if result.failed:
+            raise Spoiled(f"{result.failed} puts failed")
+        return percentile(sorted(result.latencies_ns), 0.99) / 1e6
+
+    def slow(self) -> float:
+        victim, began = self._system.leader_node(), time.monotonic()
+        victim.send(SLOW)
+        try:
+            leader = victim
+            while leader is victim and time.monotonic() - began < HAND_OVER_SECONDS_MAX:
+                run_open(victim.address, PUT, self._puts, rate=self._rate, seconds=LOOK_SECONDS)
+                with contextlib.suppress(LookupError):
+                    leader = self._system.leader_node()
+            self.hand_overs.append(float("inf") if leader is victim else time.monotonic() - began)
+            before = _syncs(victim)
+            p99_ms = self.sound()
+            seconds, count = (now - then for now, then in zip(_syncs(victim), before, strict=True))
+            self.slow_syncs_ms.append(1000 * seconds / count if count else float("inf"))
+            return p99_ms
+        finally:
+            victim.send(SOUND)
+
+
+def _syncs(node: Node) -> list[float]:
+    return [node.metric(f"raftcache_wal_fsync_duration_seconds_{part}") for part in ("sum", "count")]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--pairs", type=int, default=10, help="at least 3 (default 10)")
+    parser.add_argument("--rate", type=int, default=2000, help="puts a second (default 2,000)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of a turn (default 3)")
+    parser.add_argument("--delay-ms", type=float, default=0, help="of each slow sync (default: 99 times its median)")
+    options = parser.parse_args()
+    os.environ[DELAY_VARIABLE] = str(options.delay_ms)
+    with scratch_directory(TOP / "build") as scratch, contextlib.closing(Cluster(scratch, shards=1)) as cluster:
+        for node in cluster.nodes:
+            node.module = "benchmarks.operations.slowed_node"
+        cluster.start()
+        turns = Turns(Raftcache(cluster), rate=options.rate, seconds=options.seconds)
+        turns.sound()
+        compare("p99 of puts; with one slow disk, ms", options.pairs, turns.sound, turns.slow)
+        say(f"a sync of the slow disk: {statistics.median(turns.slow_syncs_ms):.1f} ms")
+        say(f"hand-over: median {statistics.median(turns.hand_overs):.2f} s, longest {max(turns.hand_overs):.2f} s")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The system under test: node processes, their disks and the links between them."""

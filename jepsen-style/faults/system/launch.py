@@ -1,0 +1,223 @@
+"""Starts a node with handles on it: `python -m faults.system.launch --control FD ... -- serve --set ...`.
+
+    harness ──── socket pair, a line of JSON each way ────► thread in the node's process ──► failpoints, disk, clock, loop
+
+The node's own code is unchanged; before it starts, this wraps the few functions on which a fault acts:
+- `dialing.connected_socket`: which address is dialed for which (so that each directed link has its own proxy);
+- `time.time_ns`: an offset of the wall clock;
+- `OsFile.fdatasync`: a delay;
+- the log: repeated events are all written, because they are counted;
+- the failpoints (`failpoints.py`);
+- with `--bug NAME`, one of the deliberate bugs of `tests/simulation/zoo.py`, to see that the suite notices.
+
+All of these but some failpoints and the bugs are outside the compiled modules, so they act on the compiled build too.
+
+When the harness ends, the socket does, and the node ends with it: no process is left behind.
+"""
+
+import argparse
+import asyncio
+import concurrent.futures
+import contextlib
+import importlib
+import json
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from faults.system.failpoints import Failpoints
+from raftcache.net import dial
+from raftcache.telemetry import logging
+from tests.framework.processes.releases import become_next_release
+
+if TYPE_CHECKING:
+    from raftcache.node.node import Host
+
+ZOO = "tests.simulation.zoo"
+"""Has `infect(name)`: from then on this process has the bug."""
+ANSWER_SECONDS = 5.0
+"""For what is asked of the node's loop."""
+Address = tuple[str, int]
+
+
+class Handles:
+    """What the harness can do to this process."""
+
+    def __init__(self) -> None:
+        self.failpoints = Failpoints()
+        self.routes: dict[Address, Address] = {}
+        self.clock_offset_ms = 0
+        self.sync_delay_s = 0.0
+        self.ballast: list[bytes] = []
+        self.host: Host | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
+
+    def install(self) -> None:
+        """Wraps what the faults act on."""
+        self.failpoints.install()
+        self._install_clock()
+        self._install_disk()
+        self._install_host()
+        logging.REPEATS_MAX = sys.maxsize
+
+    def install_routes(self) -> None:
+        """Makes the node dial its peers through their proxies."""
+        connect = dial.connected_socket
+
+        async def routed(loop: asyncio.AbstractEventLoop, host: str, port: int, **options: Any) -> socket.socket:
+            return await connect(loop, *self.routes.get((host, port), (host, port)), **options)
+
+        _replace(dial, "connected_socket", routed)
+
+    def _install_clock(self) -> None:
+        time_ns = time.time_ns
+        _replace(time, "time_ns", lambda: time_ns() + self.clock_offset_ms * 1_000_000)
+
+    def _install_disk(self) -> None:
+        from raftcache.storage.fs.disk import OsFile
+
+        fdatasync = OsFile.fdatasync
+
+        def slow_fdatasync(file: OsFile) -> None:
+            if self.sync_delay_s:
+                time.sleep(self.sync_delay_s)
+            fdatasync(file)
+
+        _replace(OsFile, "fdatasync", slow_fdatasync)
+
+    def _install_host(self) -> None:
+        from raftcache.node.node import Host
+
+        make = Host.__init__
+
+        def made(host: Host, *args: Any, **options: Any) -> None:
+            make(host, *args, **options)
+            self.host, self.loop = host, asyncio.get_running_loop()
+
+        _replace(Host, "__init__", made)
+
+    # --- What the harness asks ----------------------------------------------------------------------------------------
+
+    def handle(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Does what one line says; returns the answer."""
+        match request["do"]:
+            case "arm":
+                self.failpoints.arm(request["point"], request["passes"])
+            case "disarm":
+                self.failpoints.disarm()
+            case "clock":
+                self.clock_offset_ms = request["offset_ms"]
+            case "disk":
+                self.sync_delay_s = request["delay_ms"] / 1000
+            case "ballast":
+                self.ballast = [b"x" * (1 << 20) for _ in range(request["mib"])]
+            case "stall":
+                if self.loop is not None:
+                    self.loop.call_soon_threadsafe(time.sleep, request["ms"] / 1000)
+            case "route":
+                self.set_routes(request["routes"])
+            case "states":
+                return {"states": self._on_loop(self._states)}
+            case other:
+                raise ValueError(f"unknown request {other!r}")
+        return {}
+
+    def set_routes(self, routes: dict[str, str]) -> None:
+        self.routes |= {_address(source): _address(target) for source, target in routes.items()}
+
+    def _on_loop(self, function: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
+        if self.loop is None:
+            return []
+        answer: concurrent.futures.Future[list[dict[str, Any]]] = concurrent.futures.Future()
+
+        def run() -> None:
+            try:
+                answer.set_result(function())
+            except Exception as error:  # noqa: BLE001 - handed on to whoever asked
+                answer.set_exception(error)
+
+        self.loop.call_soon_threadsafe(run)
+        return answer.result(ANSWER_SECONDS)
+
+    def _states(self) -> list[dict[str, Any]]:
+        """Each replica's state as it is between two turns of the loop."""
+        if self.host is None or self.host.engine is None:
+            return []
+        return [
+            {
+                "shard": replica.shard,
+                "replica": replica.replica_id,
+                "applied": replica.machine.applied_index,
+                "term": replica.raft.term,
+                "leads": replica.leads,
+                "learner": replica.replica_id not in replica.raft.configuration.voters,
+                "records": replica.machine.record_count,
+                "hash": f"{replica.machine.state_hash:032x}",
+            }
+            for replica in self.host.engine.replicas.values()
+            if replica.machine is not None and not replica.stopped
+        ]
+
+    def serve(self, control: socket.socket) -> None:
+        """Answers until the harness goes; then this process goes too."""
+        with control.makefile("rwb") as lines:
+            for line in lines:
+                request = json.loads(line)
+                try:
+                    answer = self.handle(request)
+                except Exception as error:  # noqa: BLE001 - the harness reports it
+                    answer = {"error": f"{type(error).__name__}: {error}"}
+                with contextlib.suppress(OSError):
+                    lines.write(json.dumps(answer | {"id": request["id"]}).encode() + b"\n")
+                    lines.flush()
+        os._exit(1)
+
+
+def _replace(owner: object, name: str, function: Callable[..., Any]) -> None:
+    setattr(owner, name, function)
+
+
+def _address(text: str) -> Address:
+    host, _, port = text.rpartition(":")
+    return host, int(port)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Starts a node with handles for faults.")
+    parser.add_argument("--control", type=int, required=True, metavar="FD", help="a socket on which orders come")
+    parser.add_argument("--bug", help="a deliberate bug of tests/simulation/zoo.py")
+    parser.add_argument("--next-release", action="store_true", help="run as the made-up next release")
+    parser.add_argument(
+        "--arm", action="append", default=[], metavar="POINT:PASSES", help="a failpoint, from the start"
+    )
+    parser.add_argument(
+        "--route", action="append", default=[], metavar="ADDRESS=ADDRESS", help="dial the second instead"
+    )
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="-- serve ...")
+    arguments = parser.parse_args()
+    if arguments.next_release:
+        become_next_release()
+    handles = Handles()
+    handles.set_routes(dict(each.split("=") for each in arguments.route))
+    for each in arguments.arm:
+        name, _, passes = each.partition(":")
+        handles.failpoints.arm(name, int(passes or 0))
+    handles.install_routes()  # Before anything imports the transport, which takes the function by its name.
+    if arguments.bug:
+        importlib.import_module(ZOO).infect(arguments.bug)
+    handles.install()
+    control = socket.socket(fileno=arguments.control)
+    control.set_inheritable(False)
+    threading.Thread(target=handles.serve, args=(control,), name="faults", daemon=True).start()
+    from raftcache.cli import main as cli
+
+    sys.argv = ["raftcache", *(word for word in arguments.command if word != "--")]
+    cli()
+
+
+if __name__ == "__main__":
+    main()

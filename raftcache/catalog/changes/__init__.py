@@ -1,0 +1,1 @@
+"""Pure functions that begin, advance and cancel changes of the cluster."""

@@ -1,0 +1,162 @@
+"""Checks whether replicas fit on the disks that are to receive them. An op (a recorded change of the cluster) is
+checked when it is requested, and when it chooses a node.
+
+Rules of this file:
+- pure: the caller has asked the nodes for their free space and for the sizes of their shards;
+- the nodes of a host share one disk, and a replica that leaves frees no space before its op has ended;
+- a node that has not reported its free space is assumed to have enough. An op waits for such a node anyway.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftcache.catalog.jobs import Decommission, Drain, Op, OpState, Replace, Replicas
+from raftcache.catalog.metadata import Directory, DirectoryShard, spans
+from raftcache.catalog.placement import choose_node
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import NodeId, ShardId
+from raftcache.shard.settings import MIB
+
+COPIES: Final = 3
+"""A replica takes the room of its live state and two checkpoints."""
+
+
+@dataclass(slots=True, frozen=True)
+class Space:
+    """The free space of nodes and the sizes of shards, as far as they are known."""
+
+    free_bytes: dict[NodeId, int] = field(default_factory=dict)
+    """The bytes that each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or
+    memory."""
+    state_bytes: dict[ShardId, int] = field(default_factory=dict)
+    """The size of each shard's live state."""
+
+    def needed_bytes(self, shard: ShardId) -> int:
+        """Returns the bytes of disk space that one replica of the shard takes with its checkpoints, or 0 if its size is
+        unknown.
+        """
+        return COPIES * self.state_bytes.get(shard, 0)
+
+
+class DiskBudget:
+    """Tracks the free disk space of each node, minus the space for replicas that are being copied there or were added
+    with `reserve`.
+    """
+
+    def __init__(self, directory: Directory, space: Space) -> None:
+        self._directory = directory
+        self._space = space
+        self._reserved_bytes: dict[str, int] = {}
+        """The disk space that is reserved for new replicas on each host."""
+        for shard in directory.shards.values():
+            if (receiver := shard.receiver()) is not None:
+                self.reserve(shard.shard, receiver)
+
+    def fits(self, shard: ShardId, node: NodeId) -> bool:
+        """Returns whether the node would still take writes with one more replica of the shard."""
+        if node not in self._space.free_bytes:
+            return True
+        return self._space.needed_bytes(shard) < self.left_bytes(node)
+
+    def left_bytes(self, node: NodeId) -> int:
+        """Returns the node's free bytes minus those reserved on its host. The node must have reported its free
+        space.
+        """
+        return self._space.free_bytes[node] - self._reserved_bytes.get(self._directory.nodes[node].host_key, 0)
+
+    def reserve(self, shard: ShardId, node: NodeId) -> None:
+        """Reserves disk space for one replica of the shard on the node's host."""
+        host = self._directory.nodes[node].host_key
+        self._reserved_bytes[host] = self._reserved_bytes.get(host, 0) + self._space.needed_bytes(shard)
+
+
+def check_capacity(*, before: Directory, after: Directory, space: Space) -> None:
+    """Checks that there is room for the cluster changes (ops) that the metadata `after` has and `before` has not. Older
+    ops reserve their space first.
+
+    Raises: `PreconditionFailed` if a new op's replicas do not fit, or if a new drain would leave a shard with only full
+    nodes to lead it.
+    """
+    # The changes that the filing has begun are yet to be checked, so they must not count as reserved.
+    waiting = Directory(after.cluster, after.epoch, after.nodes, before.shards)
+    budget = DiskBudget(waiting, space)
+    for op in after.open_ops():
+        if op.state is OpState.CANCELLING:
+            continue
+        lack = (
+            _full_leaders(waiting, op.goal, space) if isinstance(op.goal, Drain) else _place(waiting, op, budget, space)
+        )
+        if lack and op.id >= before.next_change:
+            raise PreconditionFailed(f"cannot {op.what}: {lack}")
+
+
+def _place(directory: Directory, op: Op, budget: DiskBudget, space: Space) -> str:
+    """Reserves space in `budget` for the replicas that the cluster change `op` has yet to create. Returns a message on
+    those that do not fit, or "" if all do.
+    """
+    sites = {node: listed.site for node, listed in directory.nodes.items()}
+    active = [node for node in directory.nodes if directory.is_active(node)]
+    placed: dict[ShardId, list[NodeId]] = {}
+    homeless: list[ShardId] = []
+    # The largest shards go first, because small ones fill the gaps that are left.
+    for shard, source, receiver in sorted(_copies(directory, op), key=lambda each: -space.needed_bytes(each[0].shard)):
+        holders = placed.setdefault(shard.shard, [each.node for each in shard.replicas])
+        if source in holders:
+            holders.remove(source)
+        if receiver is None:
+            if choose_node(sites, dict.fromkeys(active, 0), beside=holders) is None:
+                # Room is not what it lacks: `job_submit` has counted the hosts, and a change in progress occupies one.
+                continue
+            fitting = [node for node in active if budget.fits(shard.shard, node)]
+            ranks = {node: -budget.left_bytes(node) if node in space.free_bytes else 0 for node in fitting}
+            receiver = choose_node(sites, ranks, beside=holders)
+        if receiver is None or not budget.fits(shard.shard, receiver):
+            homeless.append(shard.shard)
+        else:
+            budget.reserve(shard.shard, receiver)
+            holders.append(receiver)
+    if not homeless:
+        return ""
+    lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in homeless]) // MIB)
+    return (
+        f"there is no room for the replicas of shards {spans(sorted(set(homeless)))}, which take {lacking_mib} MiB with their checkpoints. "
+        "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: make room, or add a node"
+    )
+
+
+def _copies(directory: Directory, op: Op) -> list[tuple[DirectoryShard, NodeId | None, NodeId | None]]:
+    """Returns `(shard, source node, receiving node)` for each replica that the cluster change `op` has yet to create.
+
+    The source is None if the op names a single shard. The receiver is None if it will be chosen later.
+    """
+    goal = op.goal
+    if isinstance(goal, Replicas):
+        shard = directory.shards[goal.shard]
+        if goal.receiver is None or goal.receiver not in directory.nodes or shard.on_node(goal.receiver):
+            return []
+        return [(shard, None, goal.receiver)]
+    if not isinstance(goal, (Decommission, Replace)):
+        return []
+    heir = goal.successor if isinstance(goal, Replace) and goal.successor in directory.nodes else None
+    return [
+        (shard, voter.node, heir)
+        for shard in directory.shards_on(goal.nodes)
+        for voter in shard.voters()
+        if voter.node in goal.nodes and (shard.change is None or shard.change.id != op.id)
+    ]
+
+
+def _full_leaders(directory: Directory, goal: Drain, space: Space) -> str:
+    """Returns a message that names the shards that only full nodes could lead after the drain, or "" if there are none.
+    A full node refuses leadership.
+    """
+    stuck = [
+        shard.shard
+        for shard in directory.shards_on(goal.nodes)
+        if not any(
+            directory.is_active(voter.node) and space.free_bytes.get(voter.node, 1) > 0 for voter in shard.voters()
+        )
+    ]
+    if not stuck:
+        return ""
+    return f"the other voters of shards {spans(stuck)} have no room on disk or in memory, and cannot lead: make room there first"

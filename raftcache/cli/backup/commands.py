@@ -1,0 +1,239 @@
+"""`raftcache backup`: save a running cluster, list and verify backups, restore one into a new cluster."""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import Decorated, Target, size, target_options
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
+from raftcache.clock import SystemClock
+from raftcache.errors import Corruption, RaftCacheError
+
+if TYPE_CHECKING:
+    from raftcache.storage.backup.archive import Archive
+    from raftcache.storage.backup.manifest import Manifest
+
+SAVE_RATE = "64MiB"
+"""Half the pace at which a node writes a checkpoint."""
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+
+
+@click.group()
+def backup() -> None:
+    """Save, list, verify and restore backups.
+
+    LOCATION holds any number of backups. It is a directory on this machine, or a URL of an object store that fsspec knows. Here
+    --timeout is the time for each request, not for the command.
+
+    \b
+    raftcache backup save ./backups
+    raftcache backup save s3://bucket/cache
+    raftcache backup restore ./backups --endpoints 10.0.1.1:7400
+    """
+
+
+def _which(function: Decorated) -> Decorated:
+    """Adds LOCATION and NAME."""
+    return click.argument("location")(click.argument("name", required=False)(function))
+
+
+def _rate_option(default: str) -> Callable[[Decorated], Decorated]:
+    about = "Uncompressed bytes per second; 0: no limit."
+    return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
+
+
+@backup.command()
+@_which
+@click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
+@_rate_option(SAVE_RATE)
+@target_options
+@output_option
+def save(location: str, name: str | None, resume: bool, rate: int, target: Target, output: str) -> None:
+    """Save a running cluster.
+
+    The backup has every write that was acknowledged before it began. Each shard is saved as it was at one moment. NAME defaults to the
+    time in UTC.
+
+    \b
+    raftcache backup save ./backups
+    raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
+    raftcache backup save ./backups --resume
+    """
+    from raftcache.cli.backup.save import save_backup
+    from raftcache.storage.backup.archive import Archive, ArchiveError
+
+    if name is not None and not _NAME.fullmatch(name):
+        raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
+    with _reported():
+        if resume:
+            archive = _find(location, name, complete=False)
+        else:
+            archive = Archive(location, name or f"{_time_of(SystemClock().wall_ms()):%Y%m%dT%H%M%SZ}")
+        try:
+            manifest = save_backup(archive, target, resume=resume, bytes_per_second=rate)
+        except (Failure, RaftCacheError, ArchiveError, KeyboardInterrupt):
+            with suppress(RaftCacheError, ArchiveError):
+                if not archive.manifest().complete:
+                    note(
+                        f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` goes on"
+                    )
+            raise
+    _show("saved", archive, manifest, output)
+
+
+@backup.command("list")
+@click.argument("location")
+@output_option
+def list_backups(location: str, output: str) -> None:
+    """List the backups in a location.
+
+    Reads only their manifests, and needs no cluster.
+
+    \b
+    raftcache backup list ./backups
+    """
+    from raftcache.storage.backup.archive import Archive
+
+    documents, rows = [], []
+    with _reported():
+        for archive in Archive.all_in(location):
+            try:
+                manifest = archive.manifest()
+            except RaftCacheError as error:
+                note(error.message)
+                documents.append({"name": archive.name, "state": "unreadable"})
+                rows.append([archive.name, "unreadable", *"-----"])
+                continue
+            documents.append(document := _document(archive, manifest))
+            cells = [document[field] for field in ("name", "state", "started", "cluster", "shards", "records")]
+            rows.append([*cells, _size_text(document["stored_bytes"])])
+    if output == JSON:
+        write_json("backups", {"backups": documents})
+    elif rows:
+        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE")
+        click.echo(table(headings, rows, right=frozenset({4, 5, 6})))
+    else:
+        note(f"no backups in {location}")
+
+
+@backup.command()
+@_which
+@output_option
+def verify(location: str, name: str | None, output: str) -> None:
+    """Check that a backup is complete and undamaged.
+
+    Checks every file and every record, and each shard against the hash that it had in the cluster. Needs no cluster. NAME defaults
+    to the newest complete backup.
+
+    \b
+    raftcache backup verify ./backups
+    """
+    from raftcache.cli.backup.restore import verify_backup
+
+    with _reported():
+        archive = _find(location, name, complete=True)
+        manifest = verify_backup(archive)
+    _show("verified", archive, manifest, output)
+
+
+@backup.command()
+@_which
+@_rate_option("0")
+@target_options
+@output_option
+def restore(location: str, name: str | None, rate: int, target: Target, output: str) -> None:
+    """Restore a backup into a new cluster.
+
+    Create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
+    refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
+    complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
+
+    \b
+    raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
+    raftcache backup restore ./backups --endpoints 10.0.1.1:7400
+    """
+    from raftcache.cli.backup.restore import restore_backup
+
+    with _reported():
+        archive = _find(location, name, complete=True)
+        cluster, revision = restore_backup(archive, target, bytes_per_second=rate)
+    if output == JSON:
+        write_json("restore", {"name": archive.name, "cluster": str(cluster), "revision": str(revision)})
+    else:
+        click.echo(f"restored {archive.url} into cluster {cluster}; revisions go on from {revision}")
+
+
+def _find(location: str, name: str | None, *, complete: bool) -> "Archive":
+    """The named backup, or the newest that is `complete` or not. Never guesses between clusters, or past an unreadable manifest."""
+    from raftcache.storage.backup.archive import Archive
+
+    hint = f"`raftcache backup list {location}` shows those that exist"
+    if name is not None:
+        if not (archive := Archive(location, name)).exists():
+            raise Failure(f"there is no backup {archive.url}", code=Exit.NOT_FOUND, hint=hint)
+        return archive
+    manifests = {archive: archive.manifest() for archive in Archive.all_in(location)}
+    fitting = [archive for archive, manifest in manifests.items() if manifest.complete == complete]
+    if not fitting:
+        raise Failure(f"{location} holds no {_state(complete)} backup", code=Exit.NOT_FOUND, hint=hint)
+    if len({manifests[archive].cluster for archive in fitting}) > 1:
+        raise Failure(f"{location} holds backups of several clusters: name one", code=Exit.USAGE, hint=hint)
+    return max(fitting, key=lambda archive: manifests[archive].started_ms)
+
+
+@contextmanager
+def _reported() -> Iterator[None]:
+    """Raises: `Failure`."""
+    from raftcache.storage.backup.archive import ArchiveError
+
+    try:
+        yield
+    except ArchiveError as error:
+        raise Failure(str(error), hint="docs/operating/backup.md says what a location needs") from error
+    except Corruption as error:
+        raise Failure(f"the backup is damaged: {error.message}", hint="name another one") from error
+
+
+def _show(done: str, archive: "Archive", manifest: "Manifest", output: str) -> None:
+    document = _document(archive, manifest)
+    if output == JSON:
+        write_json("backup", document)
+    else:
+        click.echo(
+            f"{done} {archive.url}: {manifest.records:,} records, {_size_text(document['plain_bytes'])} compressed to "
+            f"{_size_text(document['stored_bytes'])}; all shards as of {document['started']} "
+            f"or up to {manifest.window_ms / 1000:.1f} s later"
+        )
+
+
+def _document(archive: "Archive", manifest: "Manifest") -> Document:
+    return {
+        "name": archive.name,
+        "state": _state(manifest.complete),
+        "started": f"{_time_of(manifest.started_ms):%Y-%m-%dT%H:%M:%SZ}",
+        "window_ms": manifest.window_ms,
+        "cluster": str(manifest.cluster),
+        "shards": len(manifest.shards),
+        "missing_slots": manifest.missing_slots,
+        "namespaces": [namespace.name for namespace in manifest.namespaces],
+        "records": str(manifest.records),
+        "plain_bytes": sum(part.plain_bytes for part in manifest.parts),
+        "stored_bytes": sum(part.stored_bytes for part in manifest.parts),
+    }
+
+
+def _state(complete: bool) -> str:
+    return "complete" if complete else "unfinished"
+
+
+def _time_of(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(time_ms // 1000, UTC)
+
+
+def _size_text(count: int) -> str:
+    return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count / 1e3:.1f} kB"

@@ -1,0 +1,99 @@
+"""`raftcache recover`: from the data directories of a cluster that cannot go on, through a backup, to a new cluster."""
+
+from contextlib import ExitStack
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
+from raftcache.clock import SystemClock
+
+if TYPE_CHECKING:
+    from raftcache.server.offline.unsafe_recovery import Finding, Recovery
+
+
+@click.command()
+@click.argument("directories", nargs=-1, required=True, metavar="DIR...", type=click.Path(exists=True, file_okay=False))
+@click.option("--dry-run", is_flag=True, help="Only say what the survivors have, and what may be missing.")
+@click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
+@click.option("--confirm", metavar="CLUSTER", help="The old cluster's id, instead of typing it.")
+@output_option
+def recover(
+    directories: tuple[str, ...], dry_run: bool, location: str | None, confirm: str | None, output: str
+) -> None:
+    """Rescue the data of a cluster that has lost a majority for good.
+
+    Also for a shard whose log is damaged at the same entry on all replicas. Stop all nodes, and copy their data directories to one
+    machine. The command only reads them. It says what may be missing, asks for confirmation, and writes a backup, which you restore
+    into a new cluster. TMPDIR needs room for the largest shard.
+
+    \b
+    raftcache recover ./n1 ./n4 --dry-run
+    raftcache recover ./n1 ./n4 --to ./rescued
+    raftcache backup restore ./rescued --endpoints 10.0.1.1:7400
+    """
+    from raftcache.server.offline.unsafe_recovery import Recovery
+    from raftcache.server.system import open_files
+    from raftcache.server.system.process_count import node_directories
+
+    if location is None and not dry_run:
+        raise click.UsageError("Give --dry-run, or --to LOCATION.")
+    open_files.raise_limit()
+    name = None
+    try:
+        with ExitStack() as stack:
+            recovery = Recovery([path for host in directories for path in node_directories(host).values()], stack)
+            findings = list(recovery.findings())
+            click.echo(_report(recovery, findings), err=output == JSON)
+            if location is not None and not dry_run:
+                _require_confirmation(str(recovery.cluster), confirm)
+                name = _save(recovery, findings, location)
+    except OSError as error:
+        raise Failure(str(error), hint="the data directories are unchanged; the command may be repeated") from error
+    if output == JSON:
+        shards = list(map(_document, findings))
+        write_json(
+            "recover", {"cluster": str(recovery.cluster), "shards": shards, "notes": recovery.notes, "backup": name}
+        )
+    elif name is not None:
+        click.echo("Saved. Never start the old nodes again. Create a new cluster of empty nodes, then:")
+        click.echo(f"  raftcache backup restore {location} {name} --endpoints NEW_NODE")
+
+
+def _report(recovery: "Recovery", findings: list["Finding"]) -> str:
+    held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
+    saved = [
+        (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
+    ]
+    parts = [
+        "\n  ".join([f"cluster {recovery.cluster}", *recovery.notes]),
+        table(("SHARD", "LAST ENTRY", "SURVIVOR"), held, right=frozenset({0, 1})),
+        table(("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED", "MISSING"), saved, right=frozenset(range(4))),
+    ]
+    return "\n\n".join(parts)
+
+
+def _document(finding: "Finding") -> Document:
+    survivors = {path: str(index) for path, index in finding.survivors.items()}
+    return asdict(finding) | {"index": str(finding.index), "survivors": survivors}
+
+
+def _require_confirmation(cluster: str, typed: str | None) -> None:
+    if typed is None:
+        note("\nWhere writes are missing, keys have older values and deleted keys are back.")
+        typed = click.prompt("To accept this, type the cluster's id", err=True)
+    if typed != cluster:
+        raise Failure(f"{typed!r} is not the cluster's id: nothing was written", code=Exit.PRECONDITION)
+
+
+def _save(recovery: "Recovery", findings: list["Finding"], location: str) -> str:
+    """Returns the backup's name."""
+    from raftcache.catalog.settings import settings_as_text
+    from raftcache.storage.backup.archive import Archive
+
+    now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.directory.settings)
+    archive = Archive(location, f"recovered-{now_ms}")
+    archive.save_states(recovery.states(findings), cluster=recovery.cluster, settings=settings, now_ms=now_ms)
+    return archive.name

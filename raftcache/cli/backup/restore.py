@@ -1,0 +1,128 @@
+"""Verifies a backup, and restores it into a new cluster.
+
+Rules of this file:
+- the whole backup is verified before the cluster hears of it;
+- namespaces get their limits last: a shard's share follows what it holds, and it would evict while it is filled;
+- leases and locks end with the old cluster, and so do leased keys. Fences are restored: a token that was refused stays refused.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import note
+from raftcache.cli.toolkit.progress import Progress
+from raftcache.statemachine.model.layout import decode_record, namespace_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.tables.leases import FENCES
+from raftcache.storage.backup.archive import Archive
+from raftcache.storage.backup.manifest import Manifest, SavedShard
+from raftcache.storage.backup.stream import Columns, ShardHead
+
+THREADS = 4
+"""Shards at once, so that decoding goes on while the store and the cluster answer."""
+REQUEST_KEYS_MAX = 1_000
+"""As many as in a client's largest batch."""
+
+
+def verify_backup(archive: Archive) -> Manifest:
+    """Reads all of it. Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `Failure` if it is unfinished."""
+    manifest = archive.manifest()
+    if not manifest.complete:
+        hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
+        raise Failure(f"{archive.url} is unfinished", code=Exit.PRECONDITION, hint=hint)
+    progress = Progress(f"verifying {archive.name}", manifest.records)
+
+    def verify(shard: SavedShard) -> None:
+        for keys, _ in archive.read_shard(shard):
+            progress.advance(records=len(keys))
+
+    progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
+    if manifest.missing_slots:
+        note(f"{archive.name} lacks the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
+    return manifest
+
+
+def restore_backup(archive: Archive, target: Target, *, bytes_per_second: int = 0) -> tuple[int, int]:
+    """Returns the new cluster's identity and first revision. Raises: `Failure`, `RaftCacheError`, `ArchiveError`."""
+    with AdminClient(target) as admin:
+        cluster = admin.cluster().cluster
+        manifest = verify_backup(archive)
+        revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
+        begin = admin_pb2.BeginRestoreRequest(backup=manifest.id, revision=revision, saved_ms=manifest.started_ms)
+        begun = admin.insist("BeginRestore", begin, admin_pb2.BeginRestoreResponse)
+        progress = Progress(f"restoring {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
+
+        def load(shard: SavedShard) -> None:
+            with AdminClient(target, cluster) as own:
+                for keys, records in archive.read_shard(shard):
+                    for request in requests_of(manifest, shard.head, (keys, records)):
+                        own.insist("RestoreKeys", request, admin_pb2.RestoreKeysResponse)
+                    progress.advance(records=len(keys), size=sum(map(len, keys + records)))
+
+        if begun.loaded:
+            note("an earlier run has written all keys; none is written again")
+        else:
+            _create_namespaces(admin, manifest)
+            progress.run([partial(load, shard) for shard in manifest.shards.values()], threads=THREADS)
+            _restore_settings(admin, manifest)
+        admin.insist(
+            "FinishRestore", admin_pb2.FinishRestoreRequest(backup=manifest.id), admin_pb2.FinishRestoreResponse
+        )
+    return cluster, begun.revision
+
+
+def requests_of(manifest: Manifest, head: ShardHead, columns: Columns) -> Iterator[admin_pb2.RestoreKeysRequest]:
+    """What is restored of these records. The new cluster leaves out what has expired, by its own clocks."""
+    names = {namespace.number: namespace.name for namespace in manifest.namespaces} | {FENCES: ""}
+    requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
+    for record_key, record in zip(*columns, strict=True):
+        number, entry = namespace_of(record_key), decode_record(record_key, record)
+        slot = slot_of(entry.key)
+        if number not in names or entry.lease or not any(lo <= slot < hi for lo, hi in head.ranges):
+            continue
+        if number not in requests:
+            requests[number] = admin_pb2.RestoreKeysRequest(
+                backup=manifest.id, namespace=names[number], fences=number == FENCES
+            )
+        keys = requests[number].keys
+        saved = keys.add(key=entry.key, value=entry.value, version=entry.version)
+        if entry.expiry_ms:
+            saved.expire_at_ms, saved.sliding_ttl_ms = max(1, entry.expiry_ms + head.day_offset_ms), entry.sliding_ms
+        if len(keys) == REQUEST_KEYS_MAX:
+            yield requests.pop(number)
+    yield from requests.values()
+
+
+def _create_namespaces(admin: AdminClient, manifest: Manifest) -> None:
+    listed = admin.insist("ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse)
+    present = {namespace.name for namespace in listed.namespaces}
+    for namespace in manifest.namespaces:
+        if namespace.name in present:
+            unlimited = admin_pb2.NamespaceSettings(bytes_max=0, keys_max=0, eviction=admin_pb2.EVICTION_NONE)
+            _change_namespace(admin, namespace.name, unlimited)
+        else:
+            request = admin_pb2.CreateNamespaceRequest(name=namespace.name)
+            admin.insist("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+
+
+def _restore_settings(admin: AdminClient, manifest: Manifest) -> None:
+    for namespace in manifest.namespaces:
+        settings = admin_pb2.NamespaceSettings(
+            bytes_max=namespace.bytes_max,
+            keys_max=namespace.keys_max,
+            eviction=admin_pb2.Eviction.Value(f"EVICTION_{namespace.eviction.name}"),
+            default_ttl_ms=namespace.default_ttl_ms,
+        )
+        _change_namespace(admin, namespace.name, settings)
+    for name, value in manifest.settings.items():
+        request = admin_pb2.ChangeSettingRequest(name=name, value=value)
+        admin.insist("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
+
+
+def _change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
+    request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
+    admin.insist("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse)

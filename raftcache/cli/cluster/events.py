@@ -1,0 +1,140 @@
+"""`raftcache events`: what has happened in the cluster, and why."""
+
+import difflib
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.toolkit.exits import Failure
+from raftcache.cli.toolkit.options import Target, seconds_of, target_options
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, printable, timestamp, write_json
+from raftcache.clock import SystemClock
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
+from raftcache.telemetry.journal import KEPT
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import admin_pb2
+
+FOLLOW_SECONDS = 1.0
+LATE_MS = 60_000
+"""--follow still shows an event that arrives so long after a newer one."""
+SHARDS_SHOWN_MAX = 8
+
+
+def _ago(text: str) -> int:
+    if not (seconds := seconds_of(text)):
+        raise click.BadParameter(f"{text!r} is not a duration; write 30s, 10m or 7d")
+    return max(0, SystemClock().wall_ms() - int(seconds * 1000))
+
+
+def _event_name(text: str) -> str:
+    if text not in KEPT:
+        near = difflib.get_close_matches(text, KEPT, cutoff=0.5)
+        hint = f"did you mean {' or '.join(near)}?" if near else "see docs/operating/metrics-and-events.md"
+        raise click.BadParameter(f"the cluster keeps no event {text!r}; {hint}")
+    return text
+
+
+@click.command()
+@target_options
+@output_option
+@click.option("--since", "since_ms", type=_ago, metavar="DURATION", help="Only events of the last 10m, 2h, 7d.")
+@click.option("--level", type=click.Choice(["info", "warning", "error"]), help="Only events at least this severe.")
+@click.option("--event", "names", type=_event_name, multiple=True, metavar="NAME", help="Only these; may be repeated.")
+@click.option("--node", metavar="NODE", help="Only what this node reported; it may have left the cluster.")
+@click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
+@click.option(
+    "--limit", type=click.IntRange(1, LIMIT_MAX), default=LIMIT_DEFAULT, show_default=True, help="The newest so many."
+)
+@click.option("-f", "--follow", is_flag=True, help="Go on with new events until Ctrl-C.")
+def events(target: Target, output: str, follow: bool, **conditions: Any) -> None:
+    """Show what has happened in the cluster, and why.
+
+    Elections, changes, damage, nodes that came and went; oldest first. The cluster keeps a few thousand events, also those of
+    nodes that are gone. It answers without a quorum.
+
+    \b
+    raftcache events --since 1h --level warning
+    raftcache events --shard 3 --event leader_elected
+    raftcache events --follow -o json | jq '.events[]'
+    """
+    from raftcache.admin.v1 import admin_pb2
+
+    request = admin_pb2.ListEventsRequest(**conditions)
+    found = _ask(target, request)
+    if found.silent_nodes:
+        note(f"no answer from {', '.join(found.silent_nodes)}: their last events may be missing")
+    _show(list(found.events), list(found.silent_nodes), output)
+    if follow:
+        _follow(target, request, list(found.events), output)
+    elif not found.events and output != JSON:
+        note("no such events")
+
+
+def _follow(
+    target: Target, request: "admin_pb2.ListEventsRequest", shown: "list[admin_pb2.ClusterEvent]", output: str
+) -> None:
+    # What --limit has left out stays out.
+    first = (shown[0].time_ms, shown[0].id) if len(shown) == request.limit else (0, "")
+    seen = {(event.time_ms, event.id) for event in shown}
+    request.limit = LIMIT_MAX
+    while True:
+        time.sleep(FOLLOW_SECONDS)
+        newest_ms = min(max(seen, default=first)[0], SystemClock().wall_ms())
+        request.since_ms = max(request.since_ms, newest_ms - LATE_MS)
+        seen = {each for each in seen if each[0] >= request.since_ms}
+        try:
+            found = _ask(target, request)
+        except Failure as failure:
+            note(f"raftcache: {failure.message}")
+            continue
+        new = {key: event for event in found.events if (key := (event.time_ms, event.id)) > first and key not in seen}
+        seen.update(new)
+        if new:
+            _show(list(new.values()), list(found.silent_nodes), output)
+
+
+def _ask(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=False), AdminClient(target) as admin:
+        return admin.look("ListEvents", request, admin_pb2.ListEventsResponse)
+
+
+def _show(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:
+    if output == JSON:
+        write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
+    else:
+        for event in found:
+            click.echo(event_text(event))
+
+
+def event_text(event: "admin_pb2.ClusterEvent") -> str:
+    """One line, the reason last."""
+    details = [f"{event.count} times"] if event.count > 1 else []
+    if event.shards:
+        more = ",..." if len(event.shards) > SHARDS_SHOWN_MAX else ""
+        details.append(f"shard={','.join(map(str, event.shards[:SHARDS_SHOWN_MAX]))}{more}")
+    details += [f"{name}={value}" for name, value in sorted(event.fields.items()) if name != "reason" and value]
+    if reason := event.fields.get("reason"):
+        details.append(f"({reason})")
+    line = f"{timestamp(event.time_ms)}  {event.level:7}  {event.node_name}  {event.name:18}  {' '.join(details)}"
+    return printable(line.rstrip().encode())
+
+
+def event_document(event: "admin_pb2.ClusterEvent") -> Document:
+    """One event, for programs."""
+    return {
+        "id": event.id,
+        "time": timestamp(event.time_ms),
+        "level": event.level,
+        "event": event.name,
+        "node": event.node_name,
+        "node_id": str(event.node),
+        "count": event.count,
+        "shards": list(event.shards),
+        "fields": dict(sorted(event.fields.items())),
+    }

@@ -1,0 +1,45 @@
+"""The end of `raftcache status`: what is wrong, since when, and what to do."""
+
+import re
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.output import Document, age, timestamp
+from raftcache.clock import SystemClock
+
+
+def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
+    """A paragraph of problems and one of notices, if there are any."""
+    paragraphs = []
+    for heading, severity in (("problems:", "problem"), ("soon:", "notice")):
+        # One entry for what many shards have in common: a full disk is the trouble of all that it holds.
+        alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
+        for finding in cluster.findings:
+            if finding.severity == severity:
+                trouble = re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
+                alike.setdefault((finding.node, trouble), []).append(finding)
+        if alike:
+            paragraphs.append("\n".join([heading, *map(_entry, alike.values())]))
+    return paragraphs
+
+
+def _entry(alike: list[admin_pb2.Finding]) -> str:
+    first, *more = alike
+    lines = [f"  {first.text}" + (f" (and {len(more)} more shard{'s'[: len(more) > 1]})" if more else "")]
+    if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
+        lines.append(f"    since: {timestamp(since_ms)} ({age(SystemClock().wall_ms() - since_ms)} ago)")
+    if first.advice:
+        lines.append(f"    to do: {first.advice}")
+    return "\n".join(lines)
+
+
+def finding_document(finding: admin_pb2.Finding) -> Document:
+    """One finding, for programs."""
+    return {
+        "code": finding.code or None,
+        "severity": finding.severity,
+        "text": finding.text,
+        "advice": finding.advice or None,
+        "since": timestamp(finding.since_ms) if finding.since_ms else None,
+        "node": str(finding.node) if finding.node else None,
+        "shard": finding.shard if finding.HasField("shard") else None,
+    }

@@ -1,0 +1,183 @@
+"""`raftcache init`: fresh nodes become one cluster, by one call to one of them."""
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError
+from raftcache.ids import CATALOG_SHARD, SHARDS_MAX
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+INIT_SECONDS = 60.0
+"""For nodes to answer and shards to elect their leaders."""
+INIT_SHARD_SECONDS = 1.0
+"""Every node creates and syncs a replica of each shard; nodes give up after half of it."""
+INIT_ATTEMPTS = 3
+"""All nodes of a host create their logs on one disk at once, and one of them may seem dead meanwhile."""
+LEADERS_SECONDS = 10.0
+"""For every shard to elect its first leader; it takes one or two."""
+LOOK_SECONDS = 0.1
+PICKED = (
+    "The number of shards suits these nodes and their cores, and stays. More (--shards) would let the cluster spread over more cores.\n"
+    "An idle replica costs its node about 0.2 MB, and 3 ms of CPU at each start; writes over more shards form smaller batches and take more CPU."
+)
+"""Measured on a node with 1,000 shards."""
+
+
+@click.command()
+@click.argument("addresses", metavar="[PEER_ADDRESS]...", nargs=-1)
+@click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
+@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: by nodes and cores]")
+@click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
+@target_options
+@output_option
+@click.pass_context
+def init(
+    ctx: click.Context,
+    addresses: tuple[str, ...],
+    peers: str | None,
+    shards: int | None,
+    for_restore: bool,
+    target: Target,
+    output: str,
+) -> None:
+    """Create a cluster from fresh nodes.
+
+    Name all nodes by their peer addresses; a host's address stands for all its nodes.
+    They belong to no cluster yet, and run or are just starting. The node that --endpoint names by its
+    client address does the work and is always a member. Returns when every shard has a leader, or after about 10 s. If the cluster
+    exists already, nothing changes.
+
+    \b
+    raftcache init --endpoint 10.0.0.1:7400 --peers 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
+    raftcache init --peers 127.0.0.1:7401 --shards 1       one node: no fault tolerance
+
+    The number of shards cannot be changed later. The default is two for each node or one for each core, at least 8; ask for more
+    if the cluster will grow much. Each shard gets three replicas, spread over zones and racks, and never two on one host.
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.endpoints import check_address
+    from raftcache.cli.toolkit.failures import reported
+
+    wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
+    if not wanted:
+        raise click.UsageError("name the peer addresses of all first nodes with --peers, as in --peers n1:7401,n2:7401")
+    for address in wanted:
+        check_address(address, "--peers")
+    twice = [address for address in wanted if wanted.count(address) > 1]
+    if twice:
+        raise click.UsageError(f"{twice[0]} stands twice among the peers")
+    one = patient(
+        ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
+    )
+    with reported(writes=True), AdminClient(one) as admin:
+        existing = admin.when_started(lambda: _existing(admin, wanted))
+        if existing is None or _may_be_unfinished(existing):
+            request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
+            try:
+                identity, existing = _make(admin, request), None
+            except PreconditionFailed:  # Of a cluster that exists: it has changed since its init.
+                if existing is None:
+                    raise
+        if existing is None:
+            cluster = _await_leaders(admin)
+            if cluster is not None:
+                _warn_of_few_hosts(cluster)
+        else:
+            identity = existing.cluster
+            found = sum(shard.shard != CATALOG_SHARD for shard in existing.shards)
+            if shards not in (None, found):
+                note(f"the cluster has {found} shards, not {shards}; their number stays")
+            if for_restore and not any(op.kind == "restore" for op in existing.ops):
+                note("the cluster is open to clients; it takes a restore only while it holds no keys")
+    made = existing is None
+    if output == JSON:
+        write_json("init", {"cluster": str(identity), "made": made})
+    elif made:
+        click.echo(f"made cluster {identity}{_size(cluster)}; `raftcache status` shows it")
+        if for_restore:
+            click.echo("It refuses clients until `raftcache backup restore` has ended.")
+        if shards is None:
+            click.echo(PICKED)
+    else:
+        click.echo(f"these nodes are cluster {identity} already; nothing was changed")
+
+
+def _make(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
+    """Returns the cluster's id. A repeated request goes on with the same plan."""
+    attempts = 1
+    while True:
+        try:
+            return admin.when_started(lambda: admin.init(request)).cluster
+        except OutcomeUnknown as error:
+            if attempts == INIT_ATTEMPTS or admin.seconds_left < LEADERS_SECONDS:
+                raise
+            note(f"{error.message}; going on")
+            attempts += 1
+
+
+def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
+    """The node that does the work joins last. But at a host's shared address a sibling may answer that has joined before it."""
+    answering = {node.host for node in cluster.nodes if node.alive and node.host}
+    return any(node.host in answering for node in cluster.nodes if not node.alive)
+
+
+def _size(cluster: "admin_pb2.GetClusterResponse | None") -> str:
+    if cluster is None:
+        return ""
+    nodes, shards = len(cluster.nodes), sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
+    return f" of {nodes} node{'s'[: nodes > 1]} and {shards} shard{'s'[: shards > 1]}"
+
+
+def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None":
+    """The cluster as it was last seen. Waits, so that the status of a new cluster alarms nobody."""
+    cluster = None
+    until = max(admin.seconds_left - LEADERS_SECONDS, admin.seconds_left / 2)
+    while (before := admin.seconds_left) > until:
+        # The cluster is made: a question about it that fails is no failure of that.
+        with suppress(Failure, RaftCacheError):
+            cluster = admin.cluster()
+            if all(shard.leader for shard in cluster.shards):
+                return cluster
+        # Nodes that answer slowly need their time for the elections.
+        time.sleep(max(LOOK_SECONDS, before - admin.seconds_left))
+    note("not every shard has a leader yet; `raftcache status` says what is wrong")
+    return cluster
+
+
+def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
+    hosts = len({node.host or node.node for node in cluster.nodes})
+    if hosts < min(3, len(cluster.nodes)):
+        note(
+            f"these nodes share {hosts} host{'s'[: hosts > 1]}, and a shard has one replica on each host: it stops when one of its "
+            "nodes does. Fault tolerance needs three hosts"
+        )
+
+
+def _existing(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":
+    """The cluster that these very nodes are in already; None if the node is in none. Raises: `Failure` if it is another one."""
+    try:
+        cluster = admin.cluster()
+    except Failure as failure:
+        if "does not belong to a cluster" in failure.message:
+            return None
+        raise
+    members = {node.peer_address for node in cluster.nodes}
+    if set(wanted) <= members:
+        return cluster
+    strangers = ", ".join(sorted(set(wanted) - members))
+    raise Failure(
+        f"this node belongs to cluster {cluster.cluster} already, and {strangers} to another one or to none",
+        code=Exit.PRECONDITION,
+        hint="`raftcache node join PEER_ADDRESS` takes a fresh node into a cluster that is there",
+    )

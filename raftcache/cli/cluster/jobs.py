@@ -1,0 +1,183 @@
+"""`raftcache ops`: the changes of a cluster, open and ended; and the options of all commands that file one."""
+
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+import click
+
+from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
+
+WAIT_SECONDS = 3600.0
+"""The default with --wait: enough to copy some hundred gigabytes."""
+
+_wait_option = click.option("--wait", is_flag=True, help="Wait until the op has ended, by default up to 1h.")
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change without making it.")
+
+
+@dataclass(frozen=True, slots=True)
+class Filing:
+    """How a command files its op, and tells of it."""
+
+    target: Target
+    output: str
+    dry_run: bool
+    wait: bool
+    key: str
+    reason: str
+
+    @property
+    def waits(self) -> bool:
+        return self.wait and not self.dry_run
+
+    def tell(self, schema: str, document: Document, description: str, op_ids: list[int]) -> None:
+        """Tells what was filed, and waits for it if asked to. Raises: as `wait_for`."""
+        from raftcache.cli.cluster.job_view import wait_for
+
+        if self.output != JSON:
+            click.echo(description)
+        filed = [op_id for op_id in op_ids if op_id]
+        if self.waits:
+            for op_id in filed:
+                wait_for(waiting(self.target), op_id)
+        if self.output == JSON:
+            outcome = {"dry_run": self.dry_run, "done": self.waits, "description": description}
+            write_json(schema, document | outcome | {"ops": [str(op_id) for op_id in filed]})
+        elif self.waits:
+            click.echo("done")
+
+
+def filing_options(function: Any) -> Any:
+    """Adds the options of a command that files an op, as the parameter `filing`."""
+
+    @_dry_run_option
+    @_wait_option
+    @click.option(
+        "--op-id", "key", default="", help="Your own id for the op. Repeated with it, the command files nothing."
+    )
+    @click.option("--reason", default="", help="Why, for the history.")
+    @target_options
+    @output_option
+    @wraps(function)
+    def command(
+        *, target: Target, output: str, dry_run: bool, wait: bool, key: str, reason: str, **others: Any
+    ) -> None:
+        function(filing=Filing(target, output, dry_run, wait, key, reason), **others)
+
+    return command
+
+
+def waiting(target: Target) -> Target:
+    """The target with the timeout of --wait."""
+    return patient(click.get_current_context(), target, WAIT_SECONDS)
+
+
+@click.group()
+def ops() -> None:
+    """List, follow and cancel changes of the cluster.
+
+    Each move of a replica, drain, decommission, replacement, restore and upgrade is an op, whoever asked for it. OP is its number,
+    or what was given as --op-id.
+
+    \b
+    raftcache ops list
+    raftcache ops show 12 --wait
+    raftcache ops cancel 12
+    raftcache cluster set ops.moves-max 0      no more moves begin
+    """
+
+
+@ops.command("list")
+@target_options
+@output_option
+def list_(target: Target, output: str) -> None:
+    """List the open ops, and what each waits for.
+
+    \b
+    raftcache ops list
+    """
+    _list(target, output, ended=False)
+
+
+@ops.command()
+@target_options
+@output_option
+def history(target: Target, output: str) -> None:
+    """List the ops that have ended: the last 100 of operators, and the last 100 others.
+
+    \b
+    raftcache ops history -o json | jq '.ops[] | select(.by == "planner") | .reason'
+    """
+    _list(target, output, ended=True)
+
+
+def _list(target: Target, output: str, *, ended: bool) -> None:
+    from raftcache.cli.cluster.job_view import op_document, ops_text
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=False), AdminClient(target) as admin:
+        listed = admin.ops(ended=ended)
+    if output == JSON:
+        write_json("ops", {"ops": [op_document(op) for op in listed]})
+    else:
+        click.echo(ops_text(listed))
+
+
+@ops.command()
+@click.argument("name", metavar="OP")
+@_wait_option
+@target_options
+@output_option
+def show(name: str, wait: bool, target: Target, output: str) -> None:
+    """Show one op, and what each of its shards waits for.
+
+    With --wait the exit code is 0 only if the op is done.
+
+    \b
+    raftcache ops show 12
+    raftcache ops show 12 --wait --timeout 10m
+    """
+    from raftcache.cli.cluster.job_view import find_op, op_document, op_text, wait_for
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=False), AdminClient(target) as admin:
+        found = find_op(admin, name, steps=not wait)
+    op = wait_for(waiting(target), found.op.id) if wait else found.op
+    if output == JSON:
+        write_json("op", op_document(op) | {"steps": list(found.steps)})
+    else:
+        click.echo(op_text(op, found.steps))
+
+
+@ops.command()
+@click.argument("name", metavar="OP")
+@_dry_run_option
+@_wait_option
+@target_options
+@output_option
+def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) -> None:
+    """Stop an op. Its nodes are active again; replicas that have moved stay where they are.
+
+    A move whose new replica votes already is finished instead, and --wait then ends with exit code 1. An op that has ended, or is in
+    its last step, refuses (exit code 6).
+
+    \b
+    raftcache ops cancel 12 --wait
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.job_view import find_op, op_document, wait_for
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=not dry_run), AdminClient(target) as admin:
+        op = admin.cancel_op(admin_pb2.CancelOpRequest(id=find_op(admin, name).op.id, dry_run=dry_run))
+    if wait and not dry_run:
+        op = wait_for(waiting(target), op.id, wanted="cancelled")
+    if output == JSON:
+        write_json("op-cancel", op_document(op) | {"dry_run": dry_run})
+    else:
+        outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {op.state}"
+        click.echo(f"op {op.id} ({op.what}) {outcome}")

@@ -1,0 +1,43 @@
+"""`raftcache leader`: the lead of a shard, handed over without a failed request."""
+
+import click
+
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, output_option, write_json
+
+
+@click.group()
+def leader() -> None:
+    """Transfer the leadership of shards."""
+
+
+@leader.command()
+@click.argument("shard", type=click.IntRange(0, 2**31))
+@click.option("--to", "to", metavar="NODE", help="The new leader. Default: the voter that is most up to date.")
+@target_options
+@output_option
+def transfer(shard: int, to: str | None, target: Target, output: str) -> None:
+    """Transfer the leadership of SHARD to another of its voters.
+
+    Returns when the other node leads. Later the cluster may move the leadership again, to keep leaders spread over the nodes.
+
+    \b
+    raftcache leader transfer 3
+    raftcache leader transfer 3 --to n2
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.status_view import find_node, find_shard
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=True), AdminClient(target) as admin:
+        cluster = admin.cluster()
+        find_shard(cluster, shard)
+        request = admin_pb2.TransferLeaderRequest(shard=shard)
+        if to is not None:
+            request.target_node = find_node(cluster, to).node
+        description = admin.transfer_leader(request).description
+    if output == JSON:
+        write_json("leader-transfer", {"shard": shard, "description": description})
+    else:
+        click.echo(description)

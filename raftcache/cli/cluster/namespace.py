@@ -1,0 +1,237 @@
+"""`raftcache namespace`: key spaces of their own, each with limits, eviction and a default TTL."""
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.data.keys import unsigned_number
+from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.options import Target, seconds_of, size, target_options
+from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
+from raftcache.client.model.arguments import INT64_MAX
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+NONE = "none"
+COUNTS = ("keys", "used_bytes", "hits", "misses", "evictions", "expirations")
+
+
+@click.group()
+def namespace() -> None:
+    """Create, change, list and drop namespaces.
+
+    A namespace is a key space of its own, with limits, eviction and a default TTL. Commands on keys take --namespace; without it
+    they use the namespace `default`, which always exists.
+
+    \b
+    raftcache namespace create sessions --default-ttl 1h
+    raftcache put user:7 ada --namespace sessions
+    """
+
+
+def _limit(parse: Callable[[str], int]) -> Callable[[str], int]:
+    """The type of an option that `none` takes away, for which the service has 0."""
+
+    def limit(text: str) -> int:
+        if text == NONE:
+            return 0
+        if not 0 < (number := parse(text)) <= INT64_MAX:
+            raise click.BadParameter(f"{text!r} is not an amount above 0; `{NONE}` takes the setting away")
+        return number
+
+    return limit
+
+
+def _bytes(text: str) -> int:
+    """As `size`; `4G` is `4GiB`."""
+    return size(f"{text}iB" if text.upper().endswith(tuple("KMGT")) else text)
+
+
+def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Adds the settings of a namespace, as the parameter `settings`."""
+
+    @click.option(
+        "--max-bytes", type=_limit(_bytes), metavar="SIZE|none", help="Limit of all shards together: 500MB, 4G."
+    )
+    @click.option("--max-keys", type=_limit(unsigned_number), metavar="N|none", help="Limit of all shards together.")
+    @click.option(
+        "--evict",
+        type=click.Choice([NONE, "lru", "lfu", "ttl"]),
+        help="At a limit: refuse writes, or remove the keys used least recently, used least often, or expiring soonest.",
+    )
+    @click.option(
+        "--default-ttl",
+        type=_limit(lambda text: round(seconds_of(text) * 1000)),
+        metavar="DURATION|none",
+        help="TTL of keys that are written without one: 90s, 1h.",
+    )
+    @functools.wraps(function)
+    def run(
+        max_bytes: int | None, max_keys: int | None, evict: str | None, default_ttl: int | None, **options: Any
+    ) -> None:
+        from raftcache.admin.v1 import admin_pb2
+
+        settings = admin_pb2.NamespaceSettings(bytes_max=max_bytes, keys_max=max_keys, default_ttl_ms=default_ttl)
+        if evict is not None:
+            settings.eviction = admin_pb2.Eviction.Value(f"EVICTION_{evict.upper()}")
+        function(settings=settings, **options)
+
+    return run
+
+
+@namespace.command()
+@click.argument("name")
+@_settings_options
+@target_options
+@output_option
+def create(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, output: str) -> None:
+    """Create a namespace.
+
+    Without options it has no limits, no eviction and no default TTL. The command may be repeated with the same options.
+
+    \b
+    raftcache namespace create sessions --max-bytes 4G --evict lfu --default-ttl 1h
+    """
+    _change(name, target, output, lambda admin: admin.create_namespace(name, settings))
+
+
+@namespace.command("set")
+@click.argument("name")
+@_settings_options
+@target_options
+@output_option
+def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, output: str) -> None:
+    """Change settings of a namespace.
+
+    Those that are not named stay. A limit below what is stored is accepted: the namespace evicts the excess, or refuses to grow.
+
+    \b
+    raftcache namespace set sessions --max-bytes 8G --default-ttl none
+    raftcache namespace set default --max-bytes 4G --evict lru
+    """
+    if not settings.ListFields():
+        raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
+    _change(name, target, output, lambda admin: admin.change_namespace(name, settings))
+
+
+@namespace.command()
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Confirm that its keys are to be lost.")
+@target_options
+@output_option
+def drop(name: str, yes: bool, target: Target, output: str) -> None:
+    """Drop a namespace with all its keys.
+
+    The keys are out of reach at once; their space is freed in the background.
+
+    \b
+    raftcache namespace drop sessions --yes
+    """
+    if not yes:
+        raise click.UsageError(f"this deletes all keys of {name} for good; add --yes")
+    _change(name, target, output, lambda admin: admin.drop_namespace(name))
+
+
+@namespace.command("list")
+@target_options
+@output_option
+def list_(target: Target, output: str) -> None:
+    """List the namespaces, with settings and statistics.
+
+    \b
+    raftcache namespace list
+    raftcache namespace list -o json | jq '.namespaces[] | {name, hits, misses}'
+    """
+    documents = _describe("", target)
+    if output == JSON:
+        write_json("namespaces", {"namespaces": documents})
+    else:
+        click.echo(_overview(documents))
+
+
+@namespace.command()
+@click.argument("name")
+@target_options
+@output_option
+def show(name: str, target: Target, output: str) -> None:
+    """Show one namespace, and each shard's share of it.
+
+    \b
+    raftcache namespace show sessions
+    """
+    (document,) = _describe(name or "default", target)
+    if output == JSON:
+        write_json("namespace", document)
+    else:
+        shares = table(("SHARD", "KEYS", "BYTES"), [(share["shard"], *_use(share)) for share in document["shares"]])
+        click.echo(f"{_overview([document])}\n\n{shares}")
+
+
+def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient], str]") -> None:
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with reported(writes=True), AdminClient(target) as admin:
+        admin.cluster()
+        description = call(admin)
+    if output == JSON:
+        write_json("namespace-change", {"name": name, "description": description})
+    else:
+        click.echo(description)
+
+
+def _describe(name: str, target: Target) -> list[dict[str, Any]]:
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with reported(writes=False), AdminClient(target) as admin:
+        found = admin.namespaces(name)
+    if silent := sorted({shard for each in found for shard in each.silent_shards}):
+        note(f"the numbers lack these shards, which did not report: {', '.join(map(str, silent))}")
+    return [_document(each) for each in found]
+
+
+def _document(found: "admin_pb2.Namespace") -> dict[str, Any]:
+    from raftcache.admin.v1 import admin_pb2
+
+    return {
+        "name": found.name,
+        **_limits(found.settings),
+        "eviction": admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
+        "default_ttl_ms": found.settings.default_ttl_ms or None,
+        **{name: getattr(found, name) for name in COUNTS},
+        "shares": [
+            {"shard": share.shard, "keys": share.keys, "used_bytes": share.used_bytes, **_limits(share)}
+            for share in found.shares
+        ],
+        "silent_shards": list(found.silent_shards),
+    }
+
+
+def _limits(message: Any) -> dict[str, int | None]:
+    return {name: getattr(message, name) if message.HasField(name) else None for name in ("bytes_max", "keys_max")}
+
+
+def _overview(documents: list[dict[str, Any]]) -> str:
+    from raftcache.config.quantities import format_duration
+
+    rows = []
+    for each in documents:
+        ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE
+        rows.append((each["name"], *_use(each), each["eviction"], ttl, *[each[name] for name in COUNTS[2:]]))
+    headings = ("NAME", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
+    return table(headings, rows, right=frozenset(range(5, 9)))
+
+
+def _use(document: dict[str, Any]) -> tuple[str, str]:
+    """Keys and bytes, each with its limit if there is one."""
+    keys = [str(count) for count in (document["keys"], document["keys_max"]) if count is not None]
+    sizes = [_rounded(count) for count in (document["used_bytes"], document["bytes_max"]) if count is not None]
+    return " of ".join(keys), " of ".join(sizes)
+
+
+def _rounded(count: int) -> str:
+    power = min(4, max(0, count.bit_length() - 1) // 10)
+    return f"{round(count / 1024**power, 1):g}{('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"

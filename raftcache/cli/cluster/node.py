@@ -1,0 +1,252 @@
+"""`raftcache node`: the nodes of a cluster, taken in and let go."""
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.cluster.jobs import Filing, filing_options
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.output import JSON, output_option, write_json
+
+if TYPE_CHECKING:
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+JOIN_SECONDS = 60.0
+"""The new node sets itself up, for which it is given 20 s, after two questions and a change of the catalog."""
+ELECTION_SECONDS = 10.0
+"""The node that is replaced may have led the catalog until a moment ago."""
+
+_nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
+
+
+@click.group()
+def node() -> None:
+    """List, add, drain, replace and remove nodes.
+
+    NODE is a node's name or id, or a host: that stands for all nodes with this `host` label.
+
+    \b
+    raftcache node list
+    raftcache node join 10.0.0.4:7401        a running node that belongs to no cluster
+    raftcache node replace n2 10.0.0.4:7401 --wait
+    raftcache node drain n2 --wait
+    raftcache node decommission n2 --dry-run
+    """
+
+
+@node.command("list")
+@target_options
+@output_option
+def list_(target: Target, output: str) -> None:
+    """List the nodes of the cluster.
+
+    \b
+    raftcache node list
+    raftcache node list -o json | jq -r '.nodes[] | select(.alive | not) | .name'
+    """
+    from raftcache.cli.cluster.status_view import node_document, nodes_text
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=False), AdminClient(target) as admin:
+        cluster = admin.cluster()
+    if output == JSON:
+        write_json("nodes", {"nodes": [node_document(each) for each in cluster.nodes]})
+    else:
+        click.echo(nodes_text(cluster))
+
+
+@node.command()
+@click.argument("peer_address")
+@target_options
+@output_option
+@click.pass_context
+def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> None:
+    """Add a fresh node to the cluster, or all nodes of a host.
+
+    PEER_ADDRESS is where it listens for other nodes. It holds no data at first; the cluster moves its share to it
+    after a minute (balance.after), or the command says why not. For a node that is a member already, the command updates its addresses.
+
+    \b
+    raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
+    raftcache node join 10.0.0.4:7401
+    raftcache ops list
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.endpoints import check_address
+    from raftcache.cli.toolkit.failures import reported
+
+    check_address(peer_address, "PEER_ADDRESS")
+    with reported(writes=True), AdminClient(patient(ctx, target, JOIN_SECONDS)) as admin:
+        request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
+        joined = admin.when_started(lambda: admin.join_node(request))
+    if output == JSON:
+        write_json(
+            "node-join", {"node": str(joined.node), "peer_address": peer_address, "description": joined.description}
+        )
+    else:
+        click.echo(joined.description)
+
+
+@node.command()
+@_nodes_argument
+@filing_options
+def drain(names: tuple[str, ...], filing: Filing) -> None:
+    """Take all leaderships from nodes or hosts, until `undrain`.
+
+    A drained node gets no more replicas. It keeps its own, votes and serves clients. It stays drained after a restart.
+
+    \b
+    raftcache node drain n2 --wait --reason "firmware update"
+    """
+    _change("drain", names, filing)
+
+
+@node.command()
+@_nodes_argument
+@filing_options
+def undrain(names: tuple[str, ...], filing: Filing) -> None:
+    """Let drained nodes or hosts lead again.
+
+    \b
+    raftcache node undrain n2
+    """
+    _change("undrain", names, filing)
+
+
+@node.command()
+@_nodes_argument
+@filing_options
+def decommission(names: tuple[str, ...], filing: Filing) -> None:
+    """Move all replicas off nodes or hosts, then remove them. They need not be running.
+
+    The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
+    left, or the data would not fit. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the op is done.
+
+    \b
+    raftcache node decommission n4 n5 --wait
+    """
+    _change("decommission", names, filing)
+
+
+@node.command()
+@_nodes_argument
+@click.option("--zone", help="A shard's replicas are spread over zones.")
+@click.option("--rack", help="Within a zone they are spread over racks.")
+@click.option("--host", help="Two of them never share a host.")
+@filing_options
+def label(names: tuple[str, ...], filing: Filing, **labels: str | None) -> None:
+    """Say where nodes or hosts stand. An empty value removes a label.
+
+    The settings node.zone, node.rack and node.host do the same, and take precedence.
+
+    \b
+    raftcache node label n1 n2 --zone eu-1a --rack r7
+    """
+    given = {name: value for name, value in labels.items() if value is not None}
+    if not given:
+        raise Failure("no label is given", code=Exit.USAGE, hint="add --zone, --rack or --host")
+    _change("label", names, filing, given)
+
+
+def _change(action: str, names: tuple[str, ...], filing: Filing, labels: dict[str, str] | None = None) -> None:
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=not filing.dry_run), AdminClient(filing.target) as admin:
+        request = admin_pb2.ChangeNodesRequest(
+            action=admin_pb2.NodeAction.Value(f"NODE_ACTION_{action.upper()}"),
+            nodes=_nodes_of(admin, names, action, filing),
+            labels=labels,
+            dry_run=filing.dry_run,
+            key=filing.key,
+            reason=filing.reason,
+        )
+        filed = admin.when_started(lambda: admin.change_nodes(request))
+    filing.tell(f"node-{action}", {}, filed.description, [filed.op])
+
+
+def _nodes_of(admin: "AdminClient", names: tuple[str, ...], action: str, filing: Filing) -> list[int]:
+    """The ids. If the nodes are gone because the op with this --op-id has removed them, the command ends here."""
+    from raftcache.cli.cluster.status_view import find_nodes
+
+    cluster = admin.cluster()
+    try:
+        return [found.node for name in names for found in find_nodes(cluster, name)]
+    except Failure as failure:
+        if failure.code != Exit.NOT_FOUND or not filing.key or (op := admin.op(filing.key).op).kind != action:
+            raise
+    filing.tell(f"node-{action}", {}, f"op {op.id}: {op.what} ({op.state} already)", [op.id])
+    raise click.exceptions.Exit
+
+
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.argument("peer_address")
+@click.option("--force", is_flag=True, help="Replace NODE even though it works.")
+@filing_options
+def replace(name: str, peer_address: str, force: bool, filing: Filing) -> None:
+    """Move all replicas of NODE to a fresh node, then remove NODE.
+
+    PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
+    refuses (exit code 6) if the node at PEER_ADDRESS holds replicas or lacks room, and, without --force, if NODE works.
+    The fresh node may have NODE's name. The cluster does the work, and goes on if this command is interrupted. A fresh node with
+    NODE's name and NODE's peer address needs no command.
+
+    \b
+    raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
+    raftcache node replace n2 10.0.0.4:7401 --wait
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.endpoints import check_address
+    from raftcache.cli.toolkit.failures import reported
+
+    check_address(peer_address, "PEER_ADDRESS")
+    target = patient(click.get_current_context(), filing.target, JOIN_SECONDS)
+    with reported(writes=not filing.dry_run), AdminClient(target) as admin:
+        nodes = _nodes_of(admin, (name,), "replace", filing)
+        request = admin_pb2.ReplaceNodeRequest(
+            nodes=nodes,
+            force=force,
+            peer_address=peer_address,
+            dry_run=filing.dry_run,
+            key=filing.key,
+            reason=filing.reason,
+        )
+        filed = admin.when_started(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
+    filing.tell("node-replace", {}, filed.description, list(filed.ops))
+
+
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.option("--dry-run", is_flag=True, help="Check the change without making it.")
+@target_options
+@output_option
+def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
+    """Remove a node or host that holds no replicas. It need not be running.
+
+    While it holds replicas, the command refuses (exit code 6). `raftcache node decommission` moves them first.
+
+    \b
+    raftcache node remove n2
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.status_view import find_nodes
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=not dry_run), AdminClient(target) as admin:
+        # Fullest first: if a node refuses, none has been removed.
+        found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)
+        requests = [admin_pb2.RemoveNodeRequest(node=each.node, dry_run=dry_run) for each in found]
+        description = "\n".join(admin.remove_node(request).description for request in requests)
+    if output == JSON:
+        ids = [str(each.node) for each in found]
+        write_json("node-remove", {"node": ids[0], "nodes": ids, "dry_run": dry_run, "description": description})
+    else:
+        click.echo(description)

@@ -1,0 +1,114 @@
+"""`raftcache shard replicas`: one replica of one shard added, removed, moved or promoted.
+
+The cluster writes the change down and the shard's leader carries it out; `--wait` watches it. What is safe is decided by the
+cluster alone: here a change is only named, and what became of it read back.
+"""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.cluster.jobs import Filing, filing_options
+
+if TYPE_CHECKING:
+    pass
+
+"""How often a wait says again what it waits for."""
+CALL_SECONDS = 10.0
+"""For one question to the cluster while the whole may take minutes."""
+
+
+@click.group()
+def replicas() -> None:
+    """Add, remove, move or promote one replica of a shard.
+
+    The command files an op and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
+    up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6). NODE is a name or
+    an id.
+
+    \b
+    raftcache shard replicas move 3 n2 n4 --dry-run     shows the fault tolerance before and after
+    raftcache shard replicas move 3 n2 n4 --wait        shows progress on standard error
+    """
+
+
+_shard_argument = click.argument("shard", type=click.IntRange(0, 2**31))
+_node_argument = click.argument("node")
+
+
+@replicas.command()
+@_shard_argument
+@_node_argument
+@filing_options
+def add(shard: int, node: str, filing: Filing) -> None:
+    """Add a replica of SHARD on NODE.
+
+    \b
+    raftcache shard replicas add 3 n4 --wait
+    """
+    _change("add", shard, node, None, filing)
+
+
+@replicas.command()
+@_shard_argument
+@_node_argument
+@filing_options
+def remove(shard: int, node: str, filing: Filing) -> None:
+    """Remove the replica of SHARD from NODE.
+
+    \b
+    raftcache shard replicas remove 3 n4 --dry-run
+    """
+    _change("remove", shard, node, None, filing)
+
+
+@replicas.command()
+@_shard_argument
+@_node_argument
+@click.argument("to")
+@filing_options
+def move(shard: int, node: str, to: str, filing: Filing) -> None:
+    """Move the replica of SHARD from NODE to another node, without losing fault tolerance meanwhile.
+
+    \b
+    raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
+    """
+    _change("move", shard, node, to, filing)
+
+
+@replicas.command()
+@_shard_argument
+@_node_argument
+@filing_options
+def promote(shard: int, node: str, filing: Filing) -> None:
+    """Turn the learner of SHARD on NODE into a voter.
+
+    \b
+    raftcache shard replicas promote 3 n4
+    """
+    _change("promote", shard, node, None, filing)
+
+
+def _change(action: str, shard: int, node: str, to: str | None, filing: Filing) -> None:
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.cluster.status_view import find_node, find_shard
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    call = replace(filing.target, timeout=min(filing.target.timeout, CALL_SECONDS))
+    with reported(writes=not filing.dry_run), AdminClient(call) as admin:
+        cluster = admin.cluster()
+        find_shard(cluster, shard)
+        request = admin_pb2.ChangeReplicasRequest(
+            shard=shard,
+            action=admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}"),
+            node=find_node(cluster, node).node,
+            dry_run=filing.dry_run,
+            key=filing.key,
+            reason=filing.reason,
+        )
+        if to is not None:
+            request.target_node = find_node(cluster, to).node
+        filed = admin.change_replicas(request)
+    filing.tell("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])

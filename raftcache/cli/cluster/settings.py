@@ -1,0 +1,54 @@
+"""`raftcache cluster`: settings of the whole cluster, changed while it runs."""
+
+import click
+
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, output_option, write_json
+
+
+@click.group()
+def cluster() -> None:
+    """Change settings of the whole cluster.
+
+    All nodes share them, unlike those in a node's file (`raftcache config`). `raftcache status` shows those that were changed.
+    """
+
+
+@cluster.command("set")
+@click.argument("name")
+@click.argument("value")
+@target_options
+@output_option
+def set_(name: str, value: str, target: Target, output: str) -> None:
+    """Change the setting NAME to VALUE. All nodes follow within seconds; none restarts.
+
+    read-leases (on, off; default off): leaders answer reads without asking the other nodes whether they still lead. A lone read
+    takes a third of the time. The price: a virtual machine that is paused together with its clock may answer with an old value
+    when it goes on.
+
+    \b
+    heal                  on    rebuild dead nodes' replicas elsewhere
+    heal.after            10m   a node that is silent so long is dead
+    heal.limit            40%   hold still while more nodes are silent
+    balance               on    spread and level replicas
+    balance.leaders       on    level leaders; relieve nodes that lag
+    balance.after         1m    wait after a node came or an operator acted
+    balance.pin           24h   leave shards alone that were moved by hand
+    ops.moves-max         8     replicas that move at once; 0 pauses
+    ops.bytes-per-second  0     limit of their snapshots; 0: none
+
+    \b
+    raftcache cluster set read-leases on
+    raftcache cluster set heal.after 30m
+    """
+    from raftcache.admin.v1 import admin_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    with reported(writes=True), AdminClient(target) as admin:
+        admin.cluster()
+        description = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value)).description
+    if output == JSON:
+        write_json("cluster-set", {"name": name, "value": value, "description": description})
+    else:
+        click.echo(description)

@@ -1,0 +1,231 @@
+"""The cluster as the admin service describes it: found by name, shown as tables and as JSON.
+
+Nodes are named by people and numbered by the cluster. Commands take both, and show both.
+"""
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.findings_view import finding_document, findings_text
+from raftcache.cli.cluster.job_view import op_document, ops_text
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.output import Document, table
+from raftcache.labels import LABELS
+
+SHARDS_SHOWN_MAX = 32
+"""In `status`; with more, only those that need attention. `shard list` shows all."""
+
+Cluster = admin_pb2.GetClusterResponse
+
+
+# --- Finding ------------------------------------------------------------------------------------------------------
+
+
+def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
+    """The node of this id, or of this name if only one has it. Raises: `Failure`."""
+    by_id = [node for node in cluster.nodes if str(node.node) == text]
+    named = by_id or [node for node in cluster.nodes if node.name == text]
+    if len(named) == 1:
+        return named[0]
+    listed = ", ".join(f"{node.name} ({node.node})" for node in cluster.nodes)
+    if named:
+        raise Failure(
+            f"{len(named)} nodes have the name {text!r}", code=Exit.USAGE, hint=f"name it by its id: {listed}"
+        )
+    raise Failure(f"the cluster has no node {text!r}", code=Exit.NOT_FOUND, hint=f"there are {listed}")
+
+
+def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
+    """All nodes of the host with this label, else the one that `find_node` finds. Raises: `Failure`."""
+    hosted = [node for node in cluster.nodes if text and node.host == text]
+    named = [node for node in cluster.nodes if text in (node.name, str(node.node))]
+    if hosted and named and hosted != named:
+        listed = ", ".join(dict.fromkeys(f"{node.name} ({node.node})" for node in named + hosted))
+        raise Failure(f"{text!r} is both a node and a host", code=Exit.USAGE, hint=f"name nodes by their ids: {listed}")
+    return sorted(hosted, key=lambda node: (len(node.name), node.name)) or [find_node(cluster, text)]
+
+
+def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
+    """The shard of this id. Raises: `Failure`."""
+    for shard in cluster.shards:
+        if shard.shard == number:
+            return shard
+    raise Failure(
+        f"the cluster has no shard {number}",
+        code=Exit.NOT_FOUND,
+        hint=f"there are {len(cluster.shards)}; `raftcache shard list` shows them",
+    )
+
+
+def name_of(cluster: Cluster, node: int) -> str:
+    """A node's name, if it is unique, else its id."""
+    names = [each.name for each in cluster.nodes]
+    for each in cluster.nodes:
+        if each.node == node:
+            return each.name if each.name and names.count(each.name) == 1 else str(node)
+    return str(node)
+
+
+def slots_of(shard: admin_pb2.Shard) -> int:
+    """How many slots it owns."""
+    return sum(pair.hi - pair.lo for pair in shard.ranges)
+
+
+# --- For people ---------------------------------------------------------------------------------------------------
+
+
+def status_text(cluster: Cluster) -> str:
+    """The whole cluster."""
+    tolerance = cluster.failure_tolerance
+    health = "healthy" if cluster.healthy else "UNHEALTHY"
+    heading = f"cluster {cluster.cluster}: {health}; {_tolerance(tolerance)}; feature level {cluster.feature_level}"
+    changed = sorted(cluster.settings.items())  # Nodes state only the settings that differ from their defaults.
+    heading += "".join(f"; {name} {value}" for name, value in changed)
+    shown = list(cluster.shards)
+    rest = ""
+    if len(shown) > SHARDS_SHOWN_MAX:
+        shown = [shard for shard in shown if needs_attention(shard)]
+        rest = f"\n{len(cluster.shards) - len(shown)} more shards with a leader and nothing to do: raftcache shard list"
+    parts = [heading, nodes_text(cluster), *([ops_text(cluster.ops)] if cluster.ops else [])]
+    parts.append((shards_text(cluster, shown) if shown else "") + rest)
+    parts += findings_text(cluster)
+    return "\n\n".join(part.strip("\n") for part in parts)
+
+
+def needs_attention(shard: admin_pb2.Shard) -> bool:
+    """Whether a shard is worth a line of its own."""
+    unknown = any(replica.role == "unknown" for replica in shard.replicas)
+    return not shard.leader or bool(shard.change) or unknown
+
+
+def _tolerance(tolerance: int) -> str:
+    if tolerance < 0:
+        return "some shard has lost its majority"
+    if tolerance == 0:
+        return "no more nodes may fail"
+    return f"any {tolerance} more node{'s'[: tolerance > 1]} may fail"
+
+
+def nodes_text(cluster: Cluster) -> str:
+    """One line for each node."""
+    rows = [
+        (
+            node.name,
+            node.node,
+            ("up" if node.alive else "DOWN") + ("" if node.state in ("", "active") else f",{node.state}"),
+            _version(node),
+            node.replicas,
+            node.leaders,
+            "voter" if node.catalog_voter else "-",
+            node.client_address,
+            node.peer_address,
+            ",".join(f"{label}={value}" for label in LABELS if (value := getattr(node, label))),
+        )
+        for node in sorted(cluster.nodes, key=lambda each: (each.name, each.node))
+    ]
+    labels = "LABELS" if any(row[-1] for row in rows) else ""
+    headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", labels)
+    return table(headings, rows, right=frozenset({4, 5}))
+
+
+def _version(node: admin_pb2.Node) -> str:
+    """Formats a node's release and, if known, its build, as in `0.4.0 (compiled)`."""
+    return f"{node.version} ({node.build})" if node.build else node.version or "-"
+
+
+def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
+    """One line for each shard."""
+    rows = [
+        (
+            shard.shard,
+            "catalog" if shard.shard == 0 else slots_of(shard),
+            name_of(cluster, shard.leader_node) if shard.leader else "NONE",
+            shard.term,
+            shard.commit_index,
+            shard.keys if shard.HasField("keys") else "-",
+            shard.failure_tolerance if shard.failure_tolerance >= 0 else "LOST",
+            " ".join(_replica(cluster, replica) for replica in shard.replicas),
+            shard.change,
+        )
+        for shard in shards
+    ]
+    headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "MAY FAIL", "REPLICAS", "CHANGE")
+    return table(headings, rows, right=frozenset({0, 3, 4, 5, 6}))
+
+
+def _replica(cluster: Cluster, replica: admin_pb2.Replica) -> str:
+    """The node's name, and what is not as usual: `n3(learner,12 behind)`."""
+    facts = [] if replica.membership == "voter" else [replica.membership]
+    if replica.role == "unknown":
+        facts.append("no answer")
+    elif replica.HasField("lag_entries") and replica.lag_entries:
+        facts.append(f"{replica.lag_entries} behind")
+    return name_of(cluster, replica.node) + (f"({','.join(facts)})" if facts else "")
+
+
+# --- For programs -------------------------------------------------------------------------------------------------
+
+
+def status_document(cluster: Cluster) -> Document:
+    """The whole cluster."""
+    return {
+        "cluster": str(cluster.cluster),
+        "epoch": str(cluster.epoch),
+        "healthy": cluster.healthy,
+        "failure_tolerance": cluster.failure_tolerance,
+        "feature_level": cluster.feature_level,
+        "settings": dict(sorted(cluster.settings.items())),
+        "problems": list(cluster.problems),
+        "notices": list(cluster.notices),
+        "findings": [finding_document(finding) for finding in cluster.findings],
+        "nodes": [node_document(node) for node in cluster.nodes],
+        "shards": [shard_document(cluster, shard) for shard in cluster.shards],
+        "ops": [op_document(op) for op in cluster.ops],
+    }
+
+
+def node_document(node: admin_pb2.Node) -> Document:
+    """One node."""
+    return {
+        "node": str(node.node),
+        "name": node.name,
+        "alive": node.alive,
+        "state": node.state or "active",
+        **{label: getattr(node, label) or None for label in LABELS},
+        "version": node.version,
+        "build": node.build or None,
+        "feature_level": node.feature_level,
+        "replicas": node.replicas,
+        "leaders": node.leaders,
+        "catalog_voter": node.catalog_voter,
+        "client_address": node.client_address,
+        "peer_address": node.peer_address,
+        "admin_address": node.admin_address,
+    }
+
+
+def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
+    """One shard."""
+    return {
+        "shard": shard.shard,
+        "ranges": [[pair.lo, pair.hi] for pair in shard.ranges],
+        "leader": str(shard.leader) if shard.leader else None,
+        "leader_node": str(shard.leader_node) if shard.leader_node else None,
+        "leader_name": name_of(cluster, shard.leader_node) if shard.leader_node else None,
+        "term": str(shard.term),
+        "commit_index": str(shard.commit_index),
+        "applied_index": str(shard.applied_index),
+        "keys": str(shard.keys) if shard.HasField("keys") else None,
+        "failure_tolerance": shard.failure_tolerance,
+        "change": shard.change or None,
+        "replicas": [
+            {
+                "replica": str(replica.replica),
+                "node": str(replica.node),
+                "name": name_of(cluster, replica.node),
+                "membership": replica.membership,
+                "role": replica.role,
+                "match_index": str(replica.match_index),
+                "lag_entries": str(replica.lag_entries) if replica.HasField("lag_entries") else None,
+            }
+            for replica in shard.replicas
+        ],
+    }

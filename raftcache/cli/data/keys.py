@@ -1,0 +1,542 @@
+"""`raftcache get put del cas incr append`: keys, as a person or a script reads and writes them.
+
+Rules of this file:
+- what comes in is stored byte by byte, what goes out to a pipe is exactly what is stored;
+- a negative answer (no such key, a condition that does not hold) is an exit code of its own, and with `-o json` a document
+  as well: scripts need not read words;
+- a write whose outcome is unknown says so (exit code 7). Until `--timeout` the client repeats writes by itself, and the
+  cluster applies them once.
+"""
+
+import functools
+import math
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import (
+    Target,
+    TextCommand,
+    complete_key,
+    duration,
+    key_option,
+    keys_options,
+    no_more,
+    read_file,
+    take_key,
+    take_keys,
+    text_bytes,
+)
+from raftcache.cli.toolkit.output import (
+    JSON,
+    Document,
+    bytes_document,
+    note,
+    output_option,
+    printable,
+    write_json,
+    write_value,
+)
+from raftcache.cli.toolkit.ttl_options import ttl_options, ttl_value
+from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
+
+if TYPE_CHECKING:
+    from raftcache.client import CasResult, Client, Entry, PutResult
+    from raftcache.client.model.expiry import Ttl
+    from raftcache.client.model.options import Consistency
+    from raftcache.client.model.results import Guard
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+DIGITS_MAX = 20
+"""Of 18446744073709551615."""
+SHOWN_BYTES_MAX = 200
+"""Of a value in a message."""
+
+
+kept_clients: "dict[tuple[Target, Consistency], Client] | None" = None
+"""Those that `raftcache shell` has for its next commands: a session, and the way to the cluster, are worth more than one write.
+None: every command has its own."""
+
+
+def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
+    """A client of the target's cluster. Raises: `Failure` where none runs.
+
+    It asks the endpoints that were named and no others: the nodes' own addresses may mean nothing from here, as in front of
+    containers. One hop more is no matter for one command.
+    """
+    from raftcache.cli.toolkit.endpoints import require_cluster
+    from raftcache.client.sync_client import Client
+
+    require_cluster(target)
+    kept = kept_clients.get((target, consistency)) if kept_clients is not None else None
+    client = kept or Client(
+        target.endpoints,
+        routing="gateway",
+        timeout=target.timeout,
+        consistency=consistency,
+        tls=target.tls,
+        namespace=target.namespace,
+    )
+    if kept_clients is None:
+        return client
+    kept_clients[target, consistency] = client
+    return nullcontext(client)
+
+
+def close_kept_clients() -> None:
+    """The next command begins anew."""
+    while kept_clients:
+        kept_clients.popitem()[1].close()
+
+
+def consistency_option(function: Decorated) -> Decorated:
+    """Adds `--consistency`, as the parameter `consistency`."""
+    return click.option(
+        "--consistency",
+        type=click.Choice(["linearizable", "stale"]),
+        default="linearizable",
+        show_default=True,
+        help="stale: any one replica answers, even without a majority; the answer may be old.",
+    )(function)
+
+
+def whole_number(value: str | int) -> int:
+    """A signed 64-bit number. Raises: `BadParameter`, `NoSuchOption` for what looks like an option."""
+    text = str(value)
+    digits = text[1:] if text[:1] in ("-", "+") else text
+    # Python refuses to read thousands of digits, which are out of range anyway.
+    if digits.isascii() and digits.isdigit() and len(digits) < DIGITS_MAX and INT64_MIN <= int(text) <= INT64_MAX:
+        return int(text)
+    if text.startswith("-") and not digits.isdigit():
+        raise click.NoSuchOption(text)
+    raise click.BadParameter(f"{text!r} is not a whole number of 64 bits")
+
+
+def unsigned_number(value: str | int) -> int:
+    """An unsigned 64-bit number, as versions and revisions are. Raises: `BadParameter`."""
+    text = str(value)
+    if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
+        return int(text)
+    raise click.BadParameter(f"{text!r} is not a whole number from 0 on")
+
+
+def guard_of(value: str) -> "Guard":
+    """`LOCK:TOKEN`. Raises: `BadParameter`."""
+    from raftcache.client.model.results import Guard
+
+    name, _, token = value.rpartition(":")
+    if not name:
+        raise click.BadParameter(f"{value!r} is not LOCK:TOKEN")
+    return Guard(name, unsigned_number(token))
+
+
+def condition_options(function: Decorated) -> Decorated:
+    """Adds the conditions of a write, as the parameter `conditions`."""
+
+    @functools.wraps(function)
+    def run(
+        *args: Any, if_absent: bool, if_exists: bool, if_version: int | None, if_revision: int | None, **options: Any
+    ) -> Any:
+        if if_absent and if_exists:
+            raise click.UsageError("--if-absent and --if-exists exclude each other")
+        conditions = {
+            "if_absent": if_absent,
+            "if_exists": if_exists,
+            "if_version": if_version,
+            "if_revision": if_revision,
+            "guard": options.pop("guard"),
+        }
+        return function(*args, conditions=conditions, **options)
+
+    decorated: Any = run
+    for option in (
+        click.option(
+            "--guard", type=guard_of, metavar="LOCK:TOKEN", help="Only if no later holder of the lock was here."
+        ),
+        click.option("--if-revision", type=unsigned_number, metavar="N", help="Only if the key has this revision."),
+        click.option(
+            "--if-version", type=unsigned_number, metavar="N", help="Only if the key has this version; 0: is absent."
+        ),
+        click.option("--if-exists", is_flag=True, help="Only if the key exists."),
+        click.option("--if-absent", is_flag=True, help="Only if the key does not exist."),
+    ):
+        decorated = option(decorated)
+    result: Decorated = decorated
+    return result
+
+
+def entry_document(entry: "Entry | None") -> Document | None:
+    """A key as it is stored, in JSON."""
+    if entry is None:
+        return None
+    return {
+        "key": bytes_document(entry.key),
+        "value": bytes_document(entry.value),
+        "version": str(entry.version),
+        "revision": str(entry.revision),
+        "create_revision": str(entry.create_revision),
+        **({"ttl_seconds": entry.ttl} if math.isfinite(entry.ttl) else {}),
+    }
+
+
+# --- Reading ------------------------------------------------------------------------------------------------------
+
+
+@click.command(cls=TextCommand)
+@click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option(
+    "--max-age", type=duration, metavar="DURATION", help="Any replica may answer that is at most so far behind."
+)
+@click.option("--set", "new", metavar="VALUE", help="Replace the value, atomically with the read.")
+@click.option("--touch", type=ttl_value, metavar="TTL", help="Give the key this TTL, atomically with the read.")
+@click.option("--delete", "deletes", is_flag=True, help="Delete the key, atomically with the read.")
+@consistency_option
+@keys_options
+@output_option
+def get(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    max_age: float | None,
+    new: str | None,
+    touch: "Ttl | None",
+    deletes: bool,
+    consistency: "Consistency",
+    target: Target,
+    output: str,
+) -> None:
+    """Read keys. Exit code 3: a key does not exist.
+
+    A pipe or a file gets exactly the stored bytes, a terminal gets text. Several keys are shown like the output of `scan`, in JSON
+    as one document each.
+
+    \b
+    raftcache get greeting
+    raftcache get photo > photo.jpg
+    raftcache get greeting farewell
+    raftcache get greeting -o json | jq -r .value.text
+    """
+    from raftcache.cli.toolkit.failures import reported
+
+    keys = take_keys(words, key_b64)
+    writes = sum((new is not None, touch is not None, deletes))
+    if max_age is not None:
+        consistency = "stale"
+    if writes + (consistency == "stale") > 1:
+        raise click.UsageError("--set, --touch, --delete and a stale read exclude each other")
+    missing = []
+    with reported(writes=bool(writes)), open_client(target, consistency) as client:
+        for key in keys:
+            if new is not None:
+                entry = client.get_and_set(key, text_bytes(new))
+            elif touch is not None:
+                entry = client.get_and_touch(key, touch)
+            else:
+                entry = client.get_and_delete(key) if deletes else client.get(key, max_age=max_age)
+            if entry is None:
+                missing.append(key)
+            if output == JSON:
+                _show_document(key, entry, consistency)
+            elif entry is not None and len(keys) > 1:
+                click.echo(f"{printable(key)}\t{printable(entry.value)}")
+            elif entry is not None:
+                write_value(entry.value)
+    if missing:
+        raise not_found(missing)
+
+
+def _show_document(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
+    document: Document = {"found": entry is not None, **(entry_document(entry) or {"key": bytes_document(key)})}
+    if entry is not None and consistency == "stale":
+        document["age_seconds"] = entry.age if math.isfinite(entry.age) else None
+    write_json("entry", document)
+
+
+def not_found(keys: list[bytes]) -> Failure:
+    """There are no such keys."""
+    return Failure(f"there is no key {', '.join(printable(key) for key in keys)}", code=Exit.NOT_FOUND)
+
+
+# --- Writing ------------------------------------------------------------------------------------------------------
+
+
+@click.command(cls=TextCommand)
+@click.argument("words", metavar="KEY [VALUE]", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
+@ttl_options(replaces=True)
+@click.option("--lease", type=unsigned_number, metavar="ID", help="The key vanishes when this lease ends.")
+@condition_options
+@keys_options
+@output_option
+def put(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    file: Path | None,
+    expiry: dict[str, Any],
+    conditions: dict[str, Any],
+    lease: int | None,
+    target: Target,
+    output: str,
+) -> None:
+    """Write one key. When it returns, a majority has the value on disk.
+
+    Without VALUE and --file, the value is standard input. Put `--` before a VALUE that begins with a dash.
+
+    \b
+    raftcache put greeting hello
+    raftcache put photo --file photo.jpg
+    raftcache put session:7 ada --ttl 30m
+    date | raftcache put now
+    raftcache put lock me --if-absent            exit code 6 if the key exists
+    raftcache put config new --if-version 3      only if nobody changed it
+    raftcache put -- offset -5
+    """
+    left = list(words)
+    key = take_key(left, key_b64)
+    value = take_value(left, file)
+    write_key("put", key, target, output, lambda client: client.put(key, value, lease=lease, **expiry, **conditions))
+
+
+def write_key(
+    name: str, key: bytes, target: Target, output: str, write: "Callable[[Client], PutResult | CasResult]"
+) -> None:
+    """Writes one key, and says what became of it: all that a command of this kind has to do."""
+    from raftcache.cli.toolkit.failures import reported
+    from raftcache.client.model.errors import ConditionFailed
+    from raftcache.client.model.results import CasResult
+
+    with reported(writes=True), open_client(target) as client:
+        try:
+            result = write(client)
+        except ConditionFailed as error:
+            raise _refused(name, key, error.current, output) from error
+    if isinstance(result, CasResult) and not result.succeeded:
+        raise _refused(name, key, result.current, output)
+    if output == JSON:
+        document = {"key": bytes_document(key), "succeeded": True}
+        write_json(name, {**document, "shard": result.shard, "revision": str(result.revision)})
+    else:
+        click.echo(f"ok (shard {result.shard}, revision {result.revision})")
+
+
+def take_value(left: list[str], file: Path | None) -> bytes:
+    """The value: an argument, a file, or standard input. Raises: `UsageError`."""
+    if file is not None and left:
+        raise click.UsageError("give the value as VALUE or with --file, not both")
+    if file is not None:
+        return read_file(file)
+    if left:
+        value = text_bytes(left.pop(0))
+        no_more(left)
+        return value
+    if sys.stdin is None or sys.stdin.isatty():
+        raise click.UsageError("Missing argument 'VALUE': write it, name a --file, or pipe it in.")
+    return read_file(Path("-"))
+
+
+def _refused(schema: str, key: bytes, current: "Entry | None", output: str) -> Failure:
+    """A condition did not hold: the document, and how the command ends."""
+    if output == JSON:
+        write_json(schema, {"key": bytes_document(key), "succeeded": False, "current": entry_document(current)})
+    if current is None:
+        return Failure(f"nothing was changed: there is no key {printable(key)}", code=Exit.PRECONDITION)
+    return Failure(
+        f"nothing was changed: {printable(key)} has version {current.version}, revision {current.revision}",
+        code=Exit.PRECONDITION,
+        hint=f"its value: {_brief(current.value)}",
+    )
+
+
+def _brief(value: bytes) -> str:
+    shown = printable(value[:SHOWN_BYTES_MAX])
+    return shown if len(value) <= SHOWN_BYTES_MAX else f"{shown}... ({len(value)} bytes)"
+
+
+@click.command("del", cls=TextCommand)
+@click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option("--ignore-missing", is_flag=True, help="Exit with 0 also if a key does not exist.")
+@condition_options
+@keys_options
+@output_option
+def delete(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    ignore_missing: bool,
+    conditions: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
+    """Delete keys. Exit code 3: a key did not exist.
+
+    Several keys are deleted one after the other, until a condition does not hold.
+
+    \b
+    raftcache del greeting
+    raftcache del greeting farewell --ignore-missing
+    raftcache del lock --if-version 1
+    """
+    from raftcache.cli.toolkit.failures import reported
+    from raftcache.client.model.errors import ConditionFailed
+
+    missing = []
+    keys = take_keys(words, key_b64)
+    with reported(writes=True), open_client(target) as client:
+        for key in keys:
+            try:
+                result = client.delete(key, **conditions)
+            except ConditionFailed as error:
+                raise _refused("delete", key, error.current, output) from error
+            if not result.deleted:
+                missing.append(key)
+            if output == JSON:
+                document = {"key": bytes_document(key), "succeeded": True, "deleted": result.deleted}
+                write_json("delete", {**document, "shard": result.shard, "revision": str(result.revision)})
+            elif result.deleted:
+                click.echo(f"deleted (shard {result.shard}, revision {result.revision})")
+    if missing and not ignore_missing:
+        raise not_found(missing)
+    if missing and output != JSON:
+        note(not_found(missing).message)
+
+
+@click.command(cls=TextCommand)
+@click.argument("words", metavar="KEY [EXPECTED] [NEW]", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option("--if-absent", is_flag=True, help="Write only if the key does not exist; leave EXPECTED out.")
+@click.option("--expected-file", type=click.Path(path_type=Path), help="Read EXPECTED from this file.")
+@click.option("--file", type=click.Path(path_type=Path), help="Read NEW from this file; - is standard input.")
+@ttl_options(replaces=True)
+@keys_options
+@output_option
+def cas(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    if_absent: bool,
+    expected_file: Path | None,
+    file: Path | None,
+    expiry: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
+    """Replace a value if it is the expected one.
+
+    Set KEY to NEW if its current value equals EXPECTED. Exit code 6: it does not, and nothing was changed. Without NEW and --file, the
+    new value is standard input.
+
+    \b
+    raftcache cas state open closed
+    raftcache cas lock me --if-absent
+    raftcache cas blob --expected-file old.bin --file new.bin
+    """
+    left = list(words)
+    key = take_key(left, key_b64)
+    expected: bytes | None = None
+    if expected_file is not None:
+        if if_absent:
+            raise click.UsageError("--if-absent and --expected-file exclude each other")
+        expected = read_file(expected_file)
+    elif not if_absent:
+        if not left:
+            raise click.UsageError("Missing argument 'EXPECTED'; --if-absent expects that there is no such key.")
+        expected = text_bytes(left.pop(0))
+    value = take_value(left, file)
+    write_key("cas", key, target, output, lambda client: client.cas(key, expected, value, **expiry))
+
+
+# A negative number is no option. What else is unknown and begins with a dash is refused by `whole_number`.
+@click.command(context_settings={"ignore_unknown_options": True})
+@click.argument("words", metavar="KEY [BY]", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option(
+    "--initial",
+    type=whole_number,
+    metavar="N",
+    default=0,
+    show_default=True,
+    help="The number that an absent key counts as.",
+)
+@click.option("--min", "minimum", type=whole_number, metavar="N", help="Exit code 6 instead of a lower sum.")
+@click.option("--max", "maximum", type=whole_number, metavar="N", help="Exit code 6 instead of a higher sum.")
+@ttl_options(replaces=False)
+@keys_options
+@output_option
+def incr(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    initial: int,
+    minimum: int | None,
+    maximum: int | None,
+    expiry: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
+    """Add to a number.
+
+    Add BY (default 1) to the number at KEY, and print the sum. Numbers are signed, of 64 bits, and stored as decimal text. Retries never
+    add twice.
+
+    \b
+    raftcache incr visits
+    raftcache incr stock -5
+    raftcache incr stock 10 --initial 100
+    raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
+    """
+    from raftcache.cli.toolkit.failures import reported
+    from raftcache.client.model.errors import ConditionFailed
+
+    left = list(words)
+    key = take_key(left, key_b64)
+    by = whole_number(left.pop(0)) if left else 1
+    no_more(left)
+    with reported(writes=True), open_client(target) as client:
+        try:
+            number = client.incr(key, by, initial=initial, minimum=minimum, maximum=maximum, **expiry)
+        except ConditionFailed as error:
+            raise _refused("number", key, error.current, output) from error
+    if output == JSON:
+        write_json("number", {"key": bytes_document(key), "value": str(number)})
+    else:
+        click.echo(str(number))
+
+
+@click.command(cls=TextCommand)
+@click.argument("words", metavar="KEY [VALUE]", nargs=-1, shell_complete=complete_key)
+@key_option
+@click.option("--file", type=click.Path(path_type=Path), help="Read VALUE from this file; - is standard input.")
+@ttl_options(replaces=False)
+@keys_options
+@output_option
+def append(
+    words: tuple[str, ...],
+    key_b64: bytes | None,
+    file: Path | None,
+    expiry: dict[str, Any],
+    target: Target,
+    output: str,
+) -> None:
+    """Add bytes to the end of a value.
+
+    Prints the new length. An absent key is created. Without VALUE and --file, the bytes are standard input.
+
+    \b
+    raftcache append trail:ada /home --ttl 1d
+    """
+    from raftcache.cli.toolkit.failures import reported
+
+    left = list(words)
+    key = take_key(left, key_b64)
+    value = take_value(left, file)
+    with reported(writes=True), open_client(target) as client:
+        length = client.append(key, value, **expiry)
+    if output == JSON:
+        write_json("append", {"key": bytes_document(key), "length": length})
+    else:
+        click.echo(str(length))

@@ -1,0 +1,124 @@
+"""`raftcache lease grant | keep-alive | show | revoke`."""
+
+import re
+import time
+from contextlib import suppress
+
+import click
+
+from raftcache.cli.data.keys import open_client, unsigned_number
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.options import Target, duration, target_options
+from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+
+lease_argument = click.argument("number", metavar="LEASE", type=unsigned_number)
+
+
+@click.group()
+def lease() -> None:
+    """Grant, renew and revoke leases.
+
+    Keys that are put with a lease vanish together when it ends. They lie in the lease's slot: give them a common {tag}.
+
+    \b
+    id=$(raftcache lease grant '{worker1}' --ttl 30s)
+    raftcache put '{worker1}address' 10.0.0.7 --lease $id
+    raftcache lease keep-alive $id
+    """
+
+
+@lease.command()
+@click.argument("key")
+@click.option(
+    "--ttl", type=duration, default="15s", metavar="DURATION", show_default=True, help="Life without a renewal."
+)
+@target_options
+@output_option
+def grant(key: str, ttl: float, target: Target, output: str) -> None:
+    """Grant a lease for keys in the slot of KEY, and print its id.
+
+    \b
+    raftcache lease grant '{worker1}' --ttl 30s
+    """
+    # In `etcdctl lease grant 60` the number is the TTL. Taken for a key, it would give a lease that ends too early.
+    source = click.get_current_context().get_parameter_source("ttl")
+    if source is click.core.ParameterSource.DEFAULT and re.fullmatch(r"\d+(ms|[smhd])?", key):
+        raise click.UsageError(
+            f"{key} looks like a TTL: write `lease grant KEY --ttl {key}`. If it is the key, add --ttl"
+        )
+    with reported(writes=True), open_client(target) as client:
+        number = client.grant_lease(key, ttl)
+    _done("lease-grant", number, output, str(number))
+
+
+@lease.command("keep-alive")
+@lease_argument
+@click.option("--once", is_flag=True, help="Renew it once, and end.")
+@target_options
+@output_option
+def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
+    """Renew a lease until interrupted. Exit code 3: it is gone.
+
+    \b
+    raftcache lease keep-alive 81925
+    raftcache lease keep-alive 81925 --once
+    """
+    from raftcache.client.flows.leases import RENEWALS_PER_TTL
+    from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
+
+    with reported(writes=True), open_client(target) as client:
+        ttl = client.keep_alive(number)
+        _done("lease-keep-alive", number, output)
+        while not once:
+            with suppress(AmbiguousResult, DeadlineExceeded):
+                client.keep_alive(number)
+                time.sleep(ttl / RENEWALS_PER_TTL)
+
+
+@lease.command()
+@lease_argument
+@target_options
+@output_option
+def show(number: int, target: Target, output: str) -> None:
+    """Show a lease's remaining time and keys. Exit code 3: it is gone.
+
+    \b
+    raftcache lease show 81925
+    """
+    with reported(writes=False), open_client(target) as client:
+        info = client.lease_info(number)
+    if info is None:
+        raise _gone(number)
+    if output == JSON:
+        times = {"ttl_seconds": info.ttl, "granted_ttl_seconds": info.granted_ttl}
+        write_json("lease", {"lease": str(number), **times, "keys": [bytes_document(key) for key in info.keys]})
+    else:
+        click.echo("\n".join([f"{info.ttl:.1f}s of {info.granted_ttl:.1f}s left", *map(printable, info.keys)]))
+
+
+@lease.command()
+@lease_argument
+@target_options
+@output_option
+def revoke(number: int, target: Target, output: str) -> None:
+    """End a lease, and delete its keys. Exit code 3: it was gone.
+
+    \b
+    raftcache lease revoke 81925
+    """
+    with reported(writes=True), open_client(target) as client:
+        if not client.revoke_lease(number):
+            raise _gone(number)
+    _done("lease-revoke", number, output)
+
+
+def _done(name: str, number: int, output: str, text: str = "ok") -> None:
+    if output == JSON:
+        write_json(name, {"lease": str(number)})
+    else:
+        click.echo(text)
+
+
+def _gone(number: int) -> Failure:
+    return Failure(f"lease {number} has expired, was revoked, or was never granted", code=Exit.NOT_FOUND)

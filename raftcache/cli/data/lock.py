@@ -1,0 +1,153 @@
+"""`raftcache lock NAME -- COMMAND`: runs a program under a lock.
+
+The lock is released only after the program has ended, and the program is ended before a lost lock can pass on.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from threading import Event
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.options import Target, TextCommand, duration, target_options
+from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+
+if TYPE_CHECKING:
+    from raftcache.client.flows.leases import Lock
+    from raftcache.client.model.results import Holder
+
+GRACE = 0.05
+"""Of the TTL, from SIGTERM to SIGKILL: half of what is left when the lock counts as lost."""
+LOOK_SECONDS = 0.02
+SIGNALLED = 128
+"""Plus its number: how shells report the end by a signal."""
+TYPED = (signal.SIGINT, signal.SIGQUIT)
+"""A terminal sends these to its whole process group."""
+PASSED_ON = (*TYPED, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+"""Each would end this process, and leave the program running without the lock."""
+
+
+@click.command(cls=TextCommand)
+@click.argument("name")
+@click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
+@click.option(
+    "--ttl",
+    type=duration,
+    default="15s",
+    metavar="DURATION",
+    show_default=True,
+    help="How long the lock outlives a holder that has died.",
+)
+@click.option("--wait", type=duration, metavar="DURATION", help="Give up after so long; by default never.")
+@click.option("--no-wait", is_flag=True, help="Give up if the lock is held.")
+@target_options
+@output_option
+def lock(
+    name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target, output: str
+) -> None:
+    """Run a program under a lock. Without a program, show who holds it.
+
+    The program gets the fencing token as RAFTCACHE_LOCK_TOKEN, and RAFTCACHE_GUARD for `put --guard`. If the lock is lost it gets
+    SIGTERM, then SIGKILL. The exit code is the program's, or 6: the lock is held, or 7: it was lost.
+
+    \b
+    raftcache lock backup -- ./backup.sh
+    raftcache lock backup --no-wait -- ./backup.sh
+    raftcache lock backup                             exit code 3 if it is free
+    """
+    from raftcache.cli.toolkit.endpoints import require_cluster
+    from raftcache.client.model.errors import LockHeld, LockLost
+    from raftcache.client.sync_client import Client
+
+    require_cluster(target)
+    # Not `open_client`: that one serves one thread only.
+    with (
+        reported(writes=False),
+        Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
+        # A waiter that is stopped leaves the queue.
+        _handling((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNALLED + number)),
+    ):
+        if not command:
+            _show(name, client.lock_holder(name), output)
+            return
+        try:
+            with client.lock(
+                name, ttl=ttl, wait=0 if no_wait else wait, value=f"{socket.gethostname()}:{os.getpid()}"
+            ) as held:
+                code = _run(command, name, held, ttl)
+        except LockHeld as error:
+            hint = _described(error.holder) if error.holder else ""
+            raise Failure(f"somebody else holds the lock {name}", code=Exit.PRECONDITION, hint=hint) from error
+        except LockLost as error:
+            raise Failure(f"the lock {name} was lost; {command[0]} may not have finished", code=Exit.UNKNOWN) from error
+    click.get_current_context().exit(code if code >= 0 else SIGNALLED - code)
+
+
+def _show(name: str, holder: "Holder | None", output: str) -> None:
+    if holder is None:
+        raise Failure(f"nobody holds the lock {name}", code=Exit.NOT_FOUND)
+    if output == JSON:
+        numbers = {"token": str(holder.token), "lease": str(holder.lease)}
+        write_json("lock", {"value": bytes_document(holder.value), **numbers, "waiting": holder.waiting})
+    else:
+        click.echo(_described(holder))
+
+
+def _described(holder: "Holder") -> str:
+    return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
+
+
+def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
+    """Runs the program to its end, and passes signals on to it."""
+    told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
+    # In a process group of its own, signals reach its children too. But it could not read a terminal there.
+    apart = not os.isatty(0)
+    received: list[int] = []
+
+    def send(number: int) -> None:
+        if apart:
+            with suppress(ProcessLookupError):
+                os.killpg(program.pid, number)
+        elif number not in TYPED:
+            program.send_signal(number)
+
+    # Ctrl-Z would stop the renewals, and not a program that is apart.
+    with (
+        _handling(PASSED_ON, lambda number, _: received.append(number)),
+        _handling([signal.SIGTSTP] if apart else [], lambda *_: None),
+    ):
+        try:
+            program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
+        except OSError as error:
+            raise Failure(f"{command[0]} cannot be run: {error.strerror}", code=Exit.USAGE) from error
+        while program.poll() is None:
+            while received:
+                send(received.pop(0))
+            if held.lost.wait(LOOK_SECONDS):
+                send(signal.SIGTERM)
+                with suppress(subprocess.TimeoutExpired):
+                    program.wait(GRACE * ttl)
+                send(signal.SIGKILL)
+                break
+        return program.wait()
+
+
+@contextmanager
+def _handling(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Signals that are ignored, as under nohup, stay so."""
+    before = {
+        number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN
+    }
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            signal.signal(number, previous)

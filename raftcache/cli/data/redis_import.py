@@ -1,0 +1,197 @@
+"""`raftcache import redis://...`: copies the strings of one database of a running Redis.
+
+Rules of this file:
+- the position is Redis' SCAN cursor, and moves only when all keys before it are written. A cursor is valid for one run of one Redis,
+  so the token for `--resume` also has a checksum of that run, the database and the namespace;
+- a TTL travels as a duration: no two clocks have to agree. One beyond 100 years is cut, as at the Redis port;
+- no string is lost silently. One that is refused or evicted fails the command, after all others are copied;
+- all that stays behind is reported: keys of other types, and other databases.
+"""
+
+import math
+import zlib
+from collections import Counter
+from dataclasses import asdict, dataclass, replace
+
+import click
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.data.keys import open_client
+from raftcache.cli.data.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import JSON, note, write_json
+from raftcache.client.model.ops import Operation, put
+from raftcache.client.model.results import PutResult
+from raftcache.client.sync_client import Client
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
+
+PAGE_KEYS = 250
+"""Redis holds the values of one page in its output buffer."""
+BATCH_BYTES = 1 << 20
+REFUSALS_SHOWN = 20
+PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
+
+
+@dataclass(slots=True)
+class Counts:
+    """Of this run. SCAN may bring a key twice."""
+
+    imported: int = 0
+    expired: int = 0
+    other_types: int = 0
+    refused: int = 0
+
+
+def import_redis(url: str, resume: str, target: Target, output: str) -> None:
+    """The command. Raises: `Failure`."""
+    with reported(writes=True), open_source(url, target.timeout) as source:
+        info, named = source.info(), bool(target.namespace)
+        target = replace(target, namespace=target.namespace or f"redis-{source.database}")
+        checksum = zlib.crc32(f"{info.get('run_id')} {source.database} {target.namespace}".encode())
+        token_prefix = f"{checksum:08x}-"
+        if resume and not resume.startswith(token_prefix):
+            raise Failure(
+                "the token is of another import, or Redis has restarted",
+                code=Exit.PRECONDITION,
+                hint="begin again, without --resume",
+            )
+        if resume and "run_id" not in info:
+            note("without INFO a restart of Redis cannot be seen: if it has restarted, begin again without --resume")
+        others = source.other_databases(info)
+        if source.is_cluster_node(info):
+            others = {}
+            note("this is one node of a Redis Cluster: import from each of its masters")
+        evicted_before = _evictions(target, create=not named)
+        with open_client(target) as client:
+            copy = _Copy(source, client)
+            counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
+        _note_differences(copy, others)
+        _conclude(counts, others, target.namespace, _evictions(target, create=False) - evicted_before, output)
+
+
+def _evictions(target: Target, *, create: bool) -> int:
+    """Of the target's namespace so far, and one more if it is about to evict."""
+    name = target.namespace
+    with AdminClient(target) as admin:
+        try:
+            (found,) = admin.namespaces(name)
+            keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
+            return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
+        except NamespaceNotFound:
+            if not create:
+                raise
+        admin.create_namespace(name, admin_pb2.NamespaceSettings())
+    note(
+        f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict lru"
+    )
+    return 0
+
+
+def _note_differences(copy: "_Copy", others: dict[int, int] | None) -> None:
+    """Prints notes on what the import shortened or left out: TTLs, keys of other types, and other databases.
+
+    `others` maps each other database to its number of keys. It is None if Redis refused to tell.
+    """
+    if copy.cut_ttls:
+        note(f"{copy.cut_ttls:,} TTLs were cut to 100 years")
+    if copy.skipped_types:
+        note("left out by type: " + ", ".join(f"{count:,} {name}" for name, count in copy.skipped_types.most_common()))
+    if others is None:
+        note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
+    elif others:
+        listed = ", ".join(f"database {number} with {size:,} keys" for number, size in others.items())
+        note(f"left out: {listed}; to import one, end the URL with its number, as in /{min(others)}")
+
+
+def _conclude(counts: Counts, others: dict[int, int] | None, namespace: str, evicted: int, output: str) -> None:
+    if output == JSON:
+        left = None if others is None else {str(number): str(size) for number, size in others.items()}
+        write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
+    else:
+        click.echo(
+            f"imported {counts.imported:,} keys into namespace {namespace}; "
+            f"skipped {counts.other_types:,} that are no strings and {counts.expired:,} that have expired"
+        )
+    if evicted > 0:
+        hint = f"to keep all: raftcache namespace set {namespace} --max-bytes SIZE, and import again"
+        raise Failure("the namespace is full, and has evicted keys meanwhile", hint=hint)
+    if counts.refused:
+        raise Failure(f"{counts.refused:,} keys were refused", hint="all other strings are imported")
+
+
+class _Copy:
+    """One run."""
+
+    def __init__(self, source: RedisSource, client: Client) -> None:
+        self.skipped_types = Counter[str]()
+        """The keys that are no strings, by the name of their type."""
+        self.cut_ttls = 0
+        self._source = source
+        self._client = client
+        self._clock = SystemClock()
+        self._counts = Counts()
+
+    def run(self, token_prefix: str, cursor: str) -> Counts:
+        total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
+        of_total = f" of about {total:,}" if isinstance(total, int) else ""
+        try:
+            while True:
+                reached, keys = self._source.call(b"SCAN", cursor.encode(), b"COUNT", b"%d" % PAGE_KEYS)
+                self._copy(keys)
+                cursor = reached.decode()
+                if cursor == "0":
+                    return self._counts
+                if self._clock.monotonic_ns() - shown_ns >= PROGRESS_EVERY_NS:
+                    shown_ns = self._clock.monotonic_ns()
+                    read = sum(asdict(self._counts).values())
+                    note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor})")
+        except (Failure, RaftCacheError, KeyboardInterrupt):
+            note(f"stopped after {self._counts.imported:,} keys; go on with --resume {token_prefix}{cursor}")
+            raise
+
+    def _copy(self, keys: list[bytes]) -> None:
+        batch: dict[bytes, Operation[PutResult]] = {}
+        size, asked_ns = 0, self._clock.monotonic_ns()
+        no_strings: list[bytes] = []
+        for key, value, ttl_ms in self._source.read(keys):
+            if isinstance(value, ErrorReply):
+                self._refuse(key, f"Redis says: {value.text}")
+                continue
+            if size + len(value or b"") > BATCH_BYTES:
+                self._write(batch)
+                batch, size = {}, 0
+            left_ms = math.inf if ttl_ms == NO_TTL else ttl_ms - (self._clock.monotonic_ns() - asked_ns) // NS_PER_MS
+            if left_ms <= 0:  # Also PTTL's -2: the key is gone.
+                self._counts.expired += 1
+            elif value is None:
+                self._counts.other_types += 1
+                no_strings.append(key)
+            else:
+                if ttl_ms != NO_TTL and left_ms > TTL_MS_MAX:
+                    left_ms, self.cut_ttls = TTL_MS_MAX, self.cut_ttls + 1
+                try:
+                    batch[key] = put(key, value, ttl=left_ms / 1000)
+                    size += len(key) + len(value)
+                except (InvalidRequest, ValueError) as error:
+                    self._refuse(key, str(error))
+        self._write(batch)
+        self.skipped_types.update(self._source.types(no_strings))
+
+    def _write(self, batch: dict[bytes, Operation[PutResult]]) -> None:
+        for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
+            if isinstance(outcome, InvalidRequest):
+                self._refuse(key, str(outcome))
+            elif isinstance(outcome, RaftCacheError):
+                raise outcome
+            else:
+                self._counts.imported += 1
+
+    def _refuse(self, key: bytes, reason: str) -> None:
+        self._counts.refused += 1
+        if self._counts.refused <= REFUSALS_SHOWN:
+            note(f"refused {key[:80]!r}: {reason}")

@@ -1,0 +1,114 @@
+"""`raftcache watch`: one line for each change, as it happens."""
+
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.data.keys import entry_document
+from raftcache.cli.toolkit.options import Target, complete_key, keys_options, text_bytes
+from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
+
+if TYPE_CHECKING:
+    from raftcache.client.model.results import EventKind
+    from raftcache.client.watch import Event
+
+
+@click.command()
+@click.argument("key", type=text_bytes, required=False, shell_complete=complete_key)
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="All keys that begin with this.")
+@click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
+@click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
+@click.option("--position", metavar="TOKEN", help="Go on where an earlier watch ended.")
+@click.option("--previous", is_flag=True, help="Show the previous value too.")
+@click.option(
+    "--only",
+    "kinds",
+    type=click.Choice(["put", "delete", "expired", "evicted"]),
+    multiple=True,
+    help="Show only this kind of event. May be repeated.",
+)
+@click.option("--events", type=click.IntRange(0), metavar="N", help="End after N events; 0 prints only the position.")
+@keys_options
+@output_option
+def watch(
+    key: bytes | None,
+    prefix: bytes | None,
+    start: bytes | None,
+    end: bytes | None,
+    position: str | None,
+    previous: bool,
+    kinds: "tuple[EventKind, ...]",
+    events: int | None,
+    target: Target,
+    output: str,
+) -> None:
+    """Show the changes of keys as they happen.
+
+    Watches KEY, a prefix, a range, or all keys. Each line has kind, key, value and, on request, the previous value, with tabs between
+    them. The watch resumes by itself when a node fails, and tells its position when it ends.
+
+    \b
+    raftcache watch config/mode
+    raftcache watch --prefix session: --only expired --previous
+    raftcache watch --prefix config/ --events 1 -o json
+    """
+    from raftcache.cli.toolkit.endpoints import require_cluster
+    from raftcache.cli.toolkit.failures import reported
+    from raftcache.client.sync_client import Client
+    from raftcache.errors import Compacted
+
+    if (key is not None) + (prefix is not None) + (start is not None or end is not None) > 1:
+        raise click.UsageError("give either KEY, or --prefix, or --from and --to")
+    require_cluster(target)
+    with (
+        reported(writes=False),
+        Client(
+            target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls, namespace=target.namespace
+        ) as client,
+        client.watch(
+            key, prefix=prefix, start=start, end=end, position=position, previous=previous, kinds=kinds
+        ) as changes,
+    ):
+        if events == 0:
+            _show_position(changes.position, output)
+            return
+        advice = ""
+        try:
+            for event in islice(changes, events):
+                if output == JSON:
+                    _show_document(event, changes.position)
+                else:
+                    _show_line(event)
+        except Compacted as error:
+            advice = f"list the keys again, then: --position {error.position}"
+            raise
+        finally:
+            note(advice or f"to go on: --position {changes.position}")
+
+
+def _show_position(position: str, output: str) -> None:
+    if output == JSON:
+        write_json("position", {"position": position})
+    else:
+        click.echo(position)
+
+
+def _show_line(event: "Event") -> None:
+    values = [event.value or b"", *([] if event.previous is None else [event.previous.value])]
+    click.echo("\t".join([event.kind, printable(event.key), *map(printable, values)]).rstrip("\t"))
+
+
+def _show_document(event: "Event", position: str) -> None:
+    write_json(
+        "event",
+        {
+            "kind": event.kind,
+            "key": bytes_document(event.key),
+            "shard": event.shard,
+            "revision": str(event.revision),
+            "entry": entry_document(event.entry),
+            "previous": entry_document(event.previous),
+            "position": position,
+        },
+    )

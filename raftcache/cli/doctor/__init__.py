@@ -1,0 +1,1 @@
+"""The commands that diagnose a cluster or a machine."""

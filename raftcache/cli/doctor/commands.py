@@ -1,0 +1,50 @@
+"""`raftcache doctor`: finds what will cause trouble, before it does."""
+
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, output_option, write_json
+
+
+@click.command()
+@target_options
+@output_option
+@click.option("--local", is_flag=True, help="Check this machine before a node starts, instead of a cluster.")
+@click.option("--config", "path", type=click.Path(path_type=Path), metavar="FILE", help="Settings; implies --local.")
+@click.option("--set", "assignments", multiple=True, metavar="SECTION.KEY=VALUE", help="One setting; implies --local.")
+@click.option("--strict", is_flag=True, help="Let warnings count as failures.")
+def doctor(
+    target: Target, output: str, local: bool, path: Path | None, assignments: tuple[str, ...], strict: bool
+) -> None:
+    """Check settings, disks, clocks, ports and certificates.
+
+    Also versions and limits, of every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
+    at most warnings; 5: a check failed; 4: no node answers.
+
+    \b
+    raftcache doctor
+    raftcache doctor --config raftcache.toml     on a new host, as the node's user
+    raftcache doctor -o json | jq '.results[] | select(.verdict != "ok")'
+    """
+    from raftcache.cli.doctor.checks import OK, WARNING, report_text
+    from raftcache.cli.doctor.collect import check_cluster, check_machine
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    if local or path or assignments:
+        results = check_machine(path, assignments)
+    else:
+        with reported(writes=False), AdminClient(target) as admin:
+            results = check_cluster(admin, admin.cluster())
+    passed = {result.verdict for result in results} <= ({OK} if strict else {OK, WARNING})
+    if output == JSON:
+        write_json("doctor", {"ok": passed, "results": [asdict(result) for result in results]})
+    else:
+        click.echo(report_text(results))
+    if not passed:
+        sys.exit(Exit.UNHEALTHY)

@@ -1,0 +1,51 @@
+"""`raftcache support`: what somebody else needs in order to help."""
+
+from pathlib import Path
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+
+
+@click.group()
+def support() -> None:
+    """Collect what a bug report needs.
+
+    \b
+    raftcache support bundle
+    """
+
+
+@support.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+@target_options
+@output_option
+def bundle(file: Path | None, target: Target, output: str) -> None:
+    """Write status, events, checks, settings and metrics of all nodes into a ZIP file.
+
+    It holds no keys, values, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
+    namespaces. Nodes that do not answer are listed as missing; --timeout applies to each node. Nothing is uploaded.
+
+    \b
+    raftcache support bundle                 raftcache-support-TIME.zip
+    raftcache support bundle outage.zip
+    """
+    from raftcache.cli.doctor.support_bundle import default_path, write_bundle
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.toolkit.failures import reported
+
+    path = file or default_path()
+    with reported(writes=False), AdminClient(target) as admin:
+        try:
+            missing = write_bundle(path, admin)
+        except OSError as error:
+            code = Exit.USAGE if isinstance(error, FileExistsError | FileNotFoundError) else Exit.FAILURE
+            raise Failure(f"{path} cannot be written: {error.strerror}", code=code, hint="name another file") from None
+    if output == JSON:
+        write_json("support-bundle", {"file": str(path), "missing": missing})
+        return
+    for part, why in missing.items():
+        note(f"without {part}: {why}")
+    click.echo(path)

@@ -1,0 +1,110 @@
+"""`raftcache certs`: a certificate authority for trying TLS out, and for deployments that one person looks after."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.output import JSON, output_option, write_json
+
+if TYPE_CHECKING:
+    from raftcache.server.system.dev_ca import Issued
+
+_directory_option = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="certs",
+    show_default=True,
+    help="Directory of the authority and all certificates.",
+)
+_force_option = click.option("--force", is_flag=True, help="Replace files that exist.")
+_days_option = click.option("--days", type=click.IntRange(1, 36_500), help="Days until it expires.")
+
+
+@click.group()
+def certs() -> None:
+    """Create certificates for TLS.
+
+    \b
+    raftcache certs ca                                 an authority, in ./certs
+    raftcache certs node n1 --host n1.example.com      for a node: serves and dials
+    raftcache certs client backup                      for a client
+
+    A node then runs with
+
+    \b
+    --set tls.client_cert=certs/node-n1.crt --set tls.client_key=certs/node-n1.key \\
+    --set tls.client_ca=certs/ca.crt \\
+    --set tls.peer_cert=certs/node-n1.crt --set tls.peer_key=certs/node-n1.key --set tls.peer_ca=certs/ca.crt
+
+    and a client with --tls-ca certs/ca.crt --tls-cert certs/client-backup.crt --tls-key certs/client-backup.key.
+    """
+
+
+@certs.command()
+@_directory_option
+@_days_option
+@_force_option
+@output_option
+def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
+    """Create a certificate authority. Protect its key: whoever has it can impersonate any node and client.
+
+    \b
+    raftcache certs ca --dir certs
+    """
+    from raftcache.server.system.dev_ca import AUTHORITY_DAYS, create_authority
+
+    _show(create_authority(directory, days=days or AUTHORITY_DAYS, force=force), output)
+
+
+@certs.command()
+@click.argument("name")
+@click.option("--host", "hosts", multiple=True, help="Host name or address of the node; may be repeated.")
+@_directory_option
+@_days_option
+@_force_option
+@output_option
+def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, force: bool, output: str) -> None:
+    """Create a certificate for a node, for its client port and its peer port.
+
+    \b
+    raftcache certs node n1 --host n1.example.com --host 10.0.0.5
+    """
+    from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_node
+
+    _show(issue_node(directory, name, hosts=hosts, days=days or CERTIFICATE_DAYS, force=force), output)
+
+
+@certs.command()
+@click.argument("name")
+@_directory_option
+@_days_option
+@_force_option
+@output_option
+def client(name: str, directory: Path, days: int | None, force: bool, output: str) -> None:
+    """Create a certificate for a client.
+
+    \b
+    raftcache certs client backup
+    """
+    from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_client
+
+    _show(issue_client(directory, name, days=days or CERTIFICATE_DAYS, force=force), output)
+
+
+def _show(issued: "Issued", output: str) -> None:
+    if output == JSON:
+        write_json(
+            "certificate",
+            {
+                "certificate": str(issued.certificate),
+                "key": str(issued.key),
+                "authority": str(issued.authority),
+                "expires": issued.expires.isoformat(),
+            },
+        )
+        return
+    click.echo(f"certificate  {issued.certificate}")
+    click.echo(f"key          {issued.key}")
+    click.echo(f"valid until  {issued.expires:%Y-%m-%d}")

@@ -1,0 +1,126 @@
+"""`raftcache config`: a node's settings, checked and shown as the node would read them."""
+
+import os
+import tomllib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+
+if TYPE_CHECKING:
+    from raftcache.config.settings import Config
+
+
+@click.group()
+def config() -> None:
+    """Check, show and explain a node's settings.
+
+    Settings come from flags of `raftcache serve`, then RAFTCACHE_SECTION__KEY in the environment, then the TOML file, then
+    the defaults.
+
+    \b
+    raftcache config sample > raftcache.toml           all settings with comments
+    raftcache config check --config raftcache.toml     check a file before you use it
+    raftcache config show --diff --config raftcache.toml
+    """
+
+
+_file_option = click.option(
+    "--config", "path", type=click.Path(path_type=Path), metavar="FILE", help="TOML file of settings."
+)
+_set_option = click.option(
+    "--set", "assignments", multiple=True, metavar="SECTION.KEY=VALUE", help="One setting; may be repeated."
+)
+
+
+@config.command()
+@_file_option
+@click.argument("file", required=False, type=click.Path(path_type=Path))
+@_set_option
+@output_option
+def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], output: str) -> None:
+    """Check settings and the certificates that they name. Exit code 0: a node would start with them; 1: it would not, and why.
+
+    Ports and disks are checked when the node starts.
+
+    \b
+    raftcache config check raftcache.toml
+    RAFTCACHE_LISTEN__CLIENT=0.0.0.0:7400 raftcache config check
+    """
+    from raftcache.config.load import load, parse_assignment
+    from raftcache.errors import ConfigError
+
+    if path is not None and file is not None:
+        raise click.UsageError("give the file once, with --config or without")
+    try:
+        settings = load(
+            path=path or file, environ=os.environ, flags=dict(parse_assignment(text) for text in assignments)
+        )
+        check_certificates(settings)
+    except ConfigError as error:
+        if output == JSON:
+            write_json("config-check", {"ok": False, "problem": error.message})
+        raise Failure(
+            error.message, code=Exit.FAILURE, hint="`raftcache config sample` explains every setting"
+        ) from None
+    if output == JSON:
+        write_json("config-check", {"ok": True})
+    else:
+        note("ok: a node would start with these settings")
+
+
+def check_certificates(settings: "Config") -> None:
+    """Reads the certificates that the settings name. Raises: `ConfigError`."""
+    if settings.tls.client_cert or settings.tls.peer_cert:
+        # Its library comes with the server, and only who has certificates needs it.
+        from raftcache.server.system.tls_files import check as check_files
+
+        check_files(settings.tls)
+
+
+@config.command()
+@_file_option
+@_set_option
+@click.option(
+    "--effective", "what", flag_value="effective", default="effective", help="All settings in force.  [default]"
+)
+@click.option("--default", "what", flag_value="default", help="The defaults.")
+@click.option("--diff", "what", flag_value="diff", help="Only settings that differ from the defaults.")
+@output_option
+def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str) -> None:
+    """Print settings as TOML.
+
+    \b
+    raftcache config show --diff --config raftcache.toml
+    raftcache config show --set limits.value_bytes_max=2MiB
+    """
+    from raftcache.config.load import load, parse_assignment
+    from raftcache.config.show import default, diff, effective
+
+    if what == "default":
+        text = default()
+    else:
+        flags = dict(parse_assignment(text) for text in assignments)
+        settings = load(path=path, environ=os.environ, flags=flags)
+        text = diff(settings) if what == "diff" else effective(settings)
+    if output == JSON:
+        write_json("config", {"settings": tomllib.loads(text)})
+        return
+    if not text:
+        note("every setting has its default")
+    click.echo(text, nl=False)
+
+
+@config.command()
+def sample() -> None:
+    """Print a settings file with comments.
+
+    \b
+    raftcache config sample > raftcache.toml
+    """
+    from raftcache.config.show import sample as text
+
+    click.echo(text(), nl=False)

@@ -1,0 +1,74 @@
+"""`raftcache verify`: what is damaged in a data directory, what it has lost, and what to do."""
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+
+if TYPE_CHECKING:
+    from raftcache.server.offline.verify import Inspection
+
+_LAST_RESORT = "If the other nodes have lost the same, `raftcache recover --dry-run` says what is left of the cluster."
+ADVICE = {
+    "sound": "No damage.",
+    "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
+    "needs_peers": f"Check the disk, then start the node: it fetches what is lost here from the other replicas.\n{_LAST_RESORT}",
+    "needs_replacing": "This node may have forgotten what it promised, and cannot come back as the same member.\n"
+    f"Start it while the others run: it sets these files aside and is filled again. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
+}
+
+
+@click.command()
+@click.argument("directory", type=click.Path(exists=True, file_okay=False))
+@output_option
+@click.pass_context
+def verify(ctx: click.Context, directory: str, output: str) -> None:
+    """Check a data directory for damage. It is a stopped node's, or a copy, and is not changed.
+
+    Reads identity, log, hard state, checkpoints and live states. Says what is damaged, what only other nodes have, and what to
+    do. Exit code 0: sound; 5: damaged.
+
+    \b
+    raftcache verify /var/lib/raftcache
+    raftcache verify ./copy-of-n2 -o json
+    """
+    from raftcache.server.offline.verify import Inspection
+    from raftcache.server.system.process_count import node_directories
+
+    nodes = {path: Inspection(path) for path in node_directories(directory.rstrip("/")).values()}
+    if output == JSON:
+        write_json("verify", _document(list(nodes.values())))
+    else:
+        texts = [f"{path}:\n{_text(found)}" if len(nodes) > 1 else _text(found) for path, found in nodes.items()]
+        click.echo("\n\n".join(texts))
+    ctx.exit(Exit.UNHEALTHY if any(found.verdict for found in nodes.values()) else Exit.OK)
+
+
+def _document(nodes: list["Inspection"]) -> Document:
+    verdict = max(found.verdict for found in nodes).name.lower()
+    damage = [{"file": path, "reason": reason} for found in nodes for path, reason in found.damage]
+    replicas = [
+        {name: value if name == "shard" else str(value) for name, value in asdict(each).items()}
+        for found in nodes
+        for each in found.replicas
+    ]
+    return {"verdict": verdict, "advice": ADVICE[verdict], "damage": damage, "replicas": replicas}
+
+
+def _text(found: "Inspection") -> str:
+    rows = [
+        [
+            "?" if each.shard is None else each.shard,
+            *(
+                cell or "-"
+                for cell in (each.replica, each.checkpoint, each.live, each.log_end, each.reaches, each.lost)
+            ),
+        ]
+        for each in found.replicas
+    ]
+    replicas = table(["SHARD", "REPLICA", "CHECKPOINT", "LIVE", "LOG END", "REACHES", "LOST HERE"], rows)
+    damage = [f"damaged: {reason}" for _, reason in found.damage]
+    return "\n".join([replicas, "", *damage, ADVICE[found.verdict.name.lower()]])

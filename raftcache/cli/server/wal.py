@@ -1,0 +1,141 @@
+"""`raftcache log dump`: the entries in a node's write-ahead log, with their commands.
+
+Operations are shown field by field, so a new one needs nothing here. Of bytes that are not known to be keys only the size is
+shown, unless asked for: dumps end up in bug reports.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
+from raftcache.errors import RaftCacheError
+from raftcache.ids import Index
+
+if TYPE_CHECKING:
+    from raftcache.raft.messages import Entry
+    from raftcache.storage.wal.inspection import Survey
+
+KEY_FIELDS = frozenset({"key", "keys", "lo", "hi", "name", "lock"})
+PAGE_BYTES = 1 << 20
+"""Entries in memory at once."""
+
+
+@click.group()
+def log() -> None:
+    """Read the write-ahead log in a data directory.
+
+    \b
+    raftcache log dump /var/lib/raftcache --shard 1
+    """
+
+
+@log.command()
+@click.argument("directory", type=click.Path(exists=True, file_okay=False))
+@click.option("--shard", type=click.IntRange(0), metavar="N", help="Only this shard.")
+@click.option("--from", "first", type=click.IntRange(0), default=0, metavar="INDEX", help="The first entry to show.")
+@click.option("--to", "last", type=click.IntRange(0), default=1 << 62, metavar="INDEX", help="The last entry to show.")
+@click.option("--values", is_flag=True, help="Show values, not only their sizes.")
+@output_option
+@click.pass_context
+def dump(
+    ctx: click.Context, directory: str, *, shard: int | None, first: int, last: int, values: bool, output: str
+) -> None:
+    """Print the log's entries, shard by shard, also those behind damage. Changes nothing.
+
+    One line per command: shard, index, term, status, command. The status is `committed`, `unknown` (this node had not noted a
+    commit yet) or `remnant` (behind damage). JSON has one line per entry. Exit code 5: the log is damaged.
+
+    \b
+    raftcache log dump ./copy-of-n2 | grep greeting
+    raftcache log dump ./copy-of-n2 --shard 1 --from 100 --to 120 --values -o json
+    """
+    from raftcache.server.offline.verify import is_in_use, require_data_directory, survey_log
+
+    require_data_directory(directory)
+    if is_in_use(directory):
+        note("a node runs on this directory: what it is writing now may look like damage")
+    try:
+        found = survey_log(directory)
+    except OSError as error:
+        raise Failure(f"the log cannot be read: {error}", hint=f"`raftcache verify {directory}` says more") from None
+    with closing(found):
+        for of_shard, status, entry in _entries(found, shard, range(first, last + 1)):
+            commands = [_document(command, "", values) for command in _commands(entry)]
+            if output == JSON:
+                place = {"shard": of_shard, "index": str(entry.index), "term": str(entry.term), "status": status}
+                write_json("log-entry", place | {"commands": commands})
+            else:
+                for command in commands or ["-"]:
+                    click.echo(f"{of_shard:<3} {entry.index:<8} {entry.term:<4} {status:<9}  {_text(command)}")
+    for damage in found.damage:
+        note(f"damaged: {damage}")
+    ctx.exit(Exit.UNHEALTHY if found.damage else Exit.OK)
+
+
+def _entries(found: "Survey", shard: int | None, wanted: range) -> "Iterator[tuple[int, str, Entry]]":
+    """With shard and status. Raises: `Failure`."""
+    logs = [each for each in found.logs.values() if shard in (None, each.shard)]
+    if shard is not None and not logs:
+        raise Failure(f"this log has no replica of shard {shard}", code=Exit.NOT_FOUND)
+    for own in sorted(logs, key=lambda each: each.shard):
+        for piece in (own, *found.remnants.get(own.replica, [])):
+            lo, hi = max(wanted.start, piece.first_index()), min(wanted.stop, piece.last_index() + 1)
+            while entries := piece.entries(Index(lo), Index(hi), PAGE_BYTES):
+                lo += len(entries)
+                for entry in entries:
+                    status = "committed" if entry.index <= own.committed else "unknown"
+                    yield own.shard, status if piece is own else "remnant", entry
+
+
+def _commands(entry: "Entry") -> list[object]:
+    from raftcache.raft.configuration import decode_configuration
+    from raftcache.raft.messages import EntryKind
+    from raftcache.statemachine.codec import PutRun, decode_batch
+
+    try:
+        if entry.kind is EntryKind.CONFIGURATION:
+            return [decode_configuration(entry.data)]
+        batch = decode_batch(entry.data)[1] if entry.kind is EntryKind.COMMANDS else []
+    except (RaftCacheError, ValueError) as error:
+        return [{"type": "Undecodable", "reason": str(error)}]
+    return [each.operation for run in batch for each in (run.commands() if isinstance(run, PutRun) else [run])]
+
+
+def _document(value: object, name: str, values: bool) -> Any:
+    """The field `name` as JSON, without the fields that have their defaults."""
+    if isinstance(value, bytes):
+        return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}
+    if isinstance(value, (list, tuple)):
+        return [_document(each, name, values) for each in value]
+    if is_dataclass(value):
+        document: Document = {"type": type(value).__name__}
+        for field in fields(value):
+            if (content := getattr(value, field.name)) != field.default:
+                document[field.name] = _document(content, field.name, values)
+        return document
+    if isinstance(value, Enum):
+        return value.name
+    return value if value is None or isinstance(value, (bool, dict)) else str(value)
+
+
+def _text(document: Any) -> str:
+    """The same for people."""
+    match document:
+        case {"type": kind, **rest}:
+            return f"{kind}({', '.join(f'{name}={_text(value)}' for name, value in rest.items())})"
+        case {"text": text}:
+            return repr(text)
+        case {"b64": text}:
+            return f"b64:{text}"
+        case {"bytes": size}:
+            return f"<{size} bytes>"
+        case list():
+            return f"[{', '.join(map(_text, document))}]"
+        case _:
+            return str(document)

@@ -1,0 +1,1 @@
+"""What all commands share: options, connections, output and exit codes."""

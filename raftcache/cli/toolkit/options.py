@@ -1,0 +1,295 @@
+"""The options that many commands share: where the cluster is, how long to wait, what a key is.
+
+Rules of this file:
+- an option that names the cluster has an environment variable, `RAFTCACHE_` and one underscore between words. (Those with
+  two underscores are a node's settings, see `config.load`.) They are those that `Client.from_env` reads;
+- a duration on the command line is a number with a unit, `500ms`, `10s`, `2m`; a bare number is seconds.
+"""
+
+import base64
+import binascii
+import functools
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+from click.core import ParameterSource
+
+if TYPE_CHECKING:
+    from raftcache.client.model.options import Tls
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+SHARED_OPTIONS = frozenset(
+    {"--endpoints", "--endpoint", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--namespace", "-o", "--output"}
+)
+"""Those of `keys_options` and `output_option`, which may stand before the command as well. Each has a value."""
+
+TIMEOUT = "10s"
+"""Two elections and what a slow disk adds to them: a command that is typed during a failover succeeds."""
+FILE_BYTES_MAX = 32 << 20
+"""No node takes a larger request: the upper end of `limits.batch_bytes_max`. The file may be a disk's image, or have no end."""
+COMPLETION_SECONDS = 1.0
+"""Whoever presses TAB does not wait for longer."""
+COMPLETIONS_MAX = 50
+DURATION_SECONDS_MAX = 24 * 3600.0
+_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
+_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
+
+
+def seconds_of(text: str) -> float:
+    """Of a number with a unit of time; 0 where it is none."""
+    match = _DURATION.fullmatch(text.strip())
+    return float(match[1]) * _UNITS[match[2]] if match else 0.0
+
+
+def duration(value: str | float) -> float:
+    """`500ms`, `10s`, `2m`, as seconds. Raises: `BadParameter`."""
+    if isinstance(value, float):
+        return value
+    seconds = seconds_of(value)
+    if not 0 < seconds <= DURATION_SECONDS_MAX:
+        raise click.BadParameter(f"{value!r} is not a duration; write 500ms, 10s or 2m (more than 0, at most 24h)")
+    return seconds
+
+
+def size(value: str | int) -> int:
+    """`100`, `1KiB`, `2MB`, as bytes. Raises: `BadParameter`."""
+    from raftcache.config.quantities import parse_size
+
+    try:
+        return parse_size(str(value))
+    except ValueError as error:
+        raise click.BadParameter(f"{str(value)!r} {error}") from error
+
+
+def base64_bytes(value: str | bytes) -> bytes:
+    """Bytes in base64. Raises: `BadParameter`."""
+    if isinstance(value, bytes):
+        return value
+    try:
+        return base64.b64decode(value, validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise click.BadParameter(f"{value!r} is not base64; `printf '\\x01' | base64` makes it") from error
+
+
+def text_bytes(value: str | bytes) -> bytes:
+    """Text, as its bytes in UTF-8. The root command has refused what is no text."""
+    return value if isinstance(value, bytes) else value.encode()
+
+
+# --- Which cluster ------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The cluster that a command talks to."""
+
+    endpoints: tuple[str, ...]
+    found_by: str
+    """Where the endpoints come from, for error messages."""
+    timeout: float
+    """Seconds for the command as a whole."""
+    tls: "Tls | None" = None
+    namespace: str = ""
+    """Of the command's keys; empty: the default one."""
+
+
+def patient(ctx: click.Context, target: Target, seconds: float) -> Target:
+    """The target with a longer timeout, unless one was given: for what creates things on several disks."""
+    if ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT:
+        return replace(target, timeout=seconds)
+    return target
+
+
+def target_options(function: Decorated) -> Decorated:
+    """Adds what names the cluster, as the parameter `target`."""
+
+    @functools.wraps(function)
+    def run(
+        *args: Any,
+        endpoints: str | None,
+        timeout: float,
+        tls_ca: str | None,
+        tls_cert: str | None,
+        tls_key: str | None,
+        **options: Any,
+    ) -> Any:
+        target = _target(endpoints, timeout, tls_ca, tls_cert, tls_key)
+        return function(*args, target=target, **options)
+
+    path = click.Path(dir_okay=False)
+    decorators = (
+        click.option(
+            "--endpoints",
+            "--endpoint",
+            envvar="RAFTCACHE_ENDPOINTS",
+            metavar="HOST:PORT,...",
+            help="Client addresses of one or more nodes. Default: the cluster that `raftcache dev` runs here, "
+            "else 127.0.0.1:7400.  [env: RAFTCACHE_ENDPOINTS]",
+        ),
+        click.option(
+            "--timeout",
+            type=duration,
+            envvar="RAFTCACHE_TIMEOUT",
+            metavar="DURATION",
+            default=TIMEOUT,
+            show_default=True,
+            help="Time for the whole command, retries included.  [env: RAFTCACHE_TIMEOUT]",
+        ),
+        click.option(
+            "--tls-ca",
+            type=path,
+            envvar="RAFTCACHE_CA",
+            help="Use TLS; the authority that signed the nodes' certificates.  [env: RAFTCACHE_CA]",
+        ),
+        click.option(
+            "--tls-cert",
+            type=path,
+            envvar="RAFTCACHE_CERT",
+            help="Your certificate, if nodes ask for one.  [env: RAFTCACHE_CERT]",
+        ),
+        click.option("--tls-key", type=path, envvar="RAFTCACHE_KEY", help="Its private key.  [env: RAFTCACHE_KEY]"),
+    )
+    decorated: Any = run
+    for decorator in reversed(decorators):
+        decorated = decorator(decorated)
+    result: Decorated = decorated
+    return result
+
+
+def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`target_options` for a command on keys: adds `--namespace`."""
+
+    @click.option(
+        "--namespace",
+        envvar="RAFTCACHE_NAMESPACE",
+        metavar="NAME",
+        help="The namespace of the keys, if not the default one.  [env: RAFTCACHE_NAMESPACE]",
+    )
+    @target_options
+    @functools.wraps(function)
+    def run(*args: Any, namespace: str | None, target: Target, **options: Any) -> Any:
+        return function(*args, target=replace(target, namespace=namespace or ""), **options)
+
+    return run
+
+
+def _target(
+    endpoints: str | None, timeout: float, tls_ca: str | None, tls_cert: str | None, tls_key: str | None
+) -> Target:
+    from raftcache.cli.toolkit.endpoints import find_endpoints
+
+    found, found_by = find_endpoints(endpoints)
+    return Target(found, found_by, timeout, _client_tls(tls_ca, tls_cert, tls_key))
+
+
+def _client_tls(authority: str | None, certificate: str | None, key: str | None) -> "Tls | None":
+    if (certificate is None) != (key is None):
+        raise click.UsageError("--tls-cert and --tls-key go together; only one of them is given")
+    if authority is None:
+        if certificate is not None:
+            raise click.UsageError("--tls-cert needs --tls-ca, the authority of the nodes' certificates")
+        return None
+    from raftcache.client.model.options import Tls
+
+    return Tls(authority, certificate, key)
+
+
+# --- Keys and values ----------------------------------------------------------------------------------------------
+
+
+class TextCommand(click.Command):
+    """A command whose arguments are any text, which may begin with a dash."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            hint = "If it is a key or a value, write -- before it."
+            if self.name == "lock":
+                hint = "If it belongs to the program, write -- before the program."
+            elif error.option_name == "--prefix":
+                hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del-range --prefix PREFIX` deletes."
+            message = f"{error.message} {hint}"
+            raise click.NoSuchOption(error.option_name, message, error.possibilities, ctx) from None
+
+
+def key_option(function: Decorated) -> Decorated:
+    """Adds `--key-b64`, as the parameter `key_b64`."""
+    return click.option(
+        "--key-b64",
+        type=base64_bytes,
+        metavar="BASE64",
+        help="The key in base64, instead of KEY, if it is not text.",
+    )(function)
+
+
+def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    """Keys that begin with what was typed; none where it is no key, or nobody answers at once."""
+    from raftcache.cli.data.keys import open_client
+    from raftcache.cli.toolkit.exits import Failure
+    from raftcache.errors import RaftCacheError
+
+    if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
+        return []
+    names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
+    try:
+        target = _target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
+        with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
+            entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
+            return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
+    except (Failure, click.ClickException, RaftCacheError):
+        return []
+
+
+def take_key(words: list[str], key_b64: bytes | None) -> bytes:
+    """The key: `--key-b64`, else the first of `words`, which is taken away. Raises: `UsageError`."""
+    if key_b64 is not None:
+        key = key_b64
+    elif words:
+        key = text_bytes(words.pop(0))
+    else:
+        raise click.UsageError("Missing argument 'KEY'.")
+    if not key:
+        raise click.UsageError("the key is empty; keys have at least one byte")
+    return key
+
+
+def take_keys(words: tuple[str, ...], key_b64: bytes | None) -> list[bytes]:
+    """All keys that were given, at least one. Raises: `UsageError`."""
+    left = list(words)
+    keys = [take_key(left, key_b64)]
+    while left:
+        keys.append(take_key(left, None))
+    return keys
+
+
+def no_more(words: list[str]) -> None:
+    """Raises: `UsageError` where arguments are left over."""
+    if words:
+        raise click.UsageError(f"Got unexpected extra argument {words[0]!r}; put quotes around text with spaces.")
+
+
+def read_file(path: Path) -> bytes:
+    """A file's bytes, or standard input's for `-`. Raises: `UsageError`."""
+    if str(path) == "-":
+        if sys.stdin is None:
+            raise click.UsageError("there is no standard input to read from")
+        data = sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
+    else:
+        try:
+            with path.open("rb") as file:
+                data = file.read(FILE_BYTES_MAX + 1)
+        except OSError as error:
+            raise click.UsageError(f"{path} cannot be read: {error.strerror}") from error
+    if len(data) > FILE_BYTES_MAX:
+        name = "standard input" if str(path) == "-" else path
+        raise click.UsageError(
+            f"{name} has more than {FILE_BYTES_MAX >> 20} MiB, the most that a node may take at once"
+        )
+    return data

@@ -1,0 +1,44 @@
+"""How commands take a TTL: `--ttl`, `--sliding`, `--keep-ttl`."""
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+import click
+
+from raftcache.cli.toolkit.options import Decorated, seconds_of
+
+
+def ttl_value(text: str) -> float | datetime:
+    """`30s`, `7d`, `never`, or a time by ISO 8601, local unless it names a zone. Raises: `BadParameter`."""
+    if seconds := math.inf if text == "never" else seconds_of(text):
+        return seconds
+    if "-" in text:
+        with contextlib.suppress(ValueError, OverflowError):
+            return datetime.fromisoformat(text).astimezone()
+    raise click.BadParameter(f"{text!r} is not a TTL; write 500ms, 30s, 10m, 2h, 7d, 2030-01-01T12:00Z or never")
+
+
+sliding_option = click.option("--sliding", is_flag=True, help="Count the TTL from the last read.")
+
+
+def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
+    """Adds them, as the parameter `expiry`. `replaces`: whether the command replaces the TTL of a key that exists."""
+
+    def decorate(function: Decorated) -> Decorated:
+        @functools.wraps(function)
+        def run(*args: Any, **options: Any) -> Any:
+            expiry = {name: options.pop(name) for name in ("ttl", "sliding", "keep_ttl") if name in options}
+            return function(*args, expiry=expiry, **options)
+
+        decorated: Any = run
+        if replaces:
+            decorated = click.option("--keep-ttl", is_flag=True, help="The key keeps the TTL that it has.")(decorated)
+        about = f"{'The' if replaces else 'A new'} key expires after this time (30s, 7d), or at it (2030-01-01T12:00Z)."
+        result: Decorated = click.option("--ttl", type=ttl_value, metavar="TTL", help=about)(sliding_option(decorated))
+        return result
+
+    return decorate

@@ -1,0 +1,111 @@
+"""`raftcache upgrade` and `raftcache restart`: all hosts, one after the other, without a failed request."""
+
+import signal
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.output import JSON, Decorated, output_option, write_json
+
+if TYPE_CHECKING:
+    from raftcache.cli.upgrade.runner import Rolling
+
+HOST_SECONDS = 3600.0
+"""For one host to restart and catch up: a person may be doing it by hand."""
+
+
+def _names_host(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
+    if command is not None and "{host}" not in command:
+        raise click.BadParameter("it must contain {host}, as in 'ssh {host} sudo systemctl restart raftcache'")
+    return command
+
+
+def _rolling_options(function: Decorated) -> Decorated:
+    run = click.option(
+        "--run",
+        "command",
+        metavar="COMMAND",
+        callback=_names_host,
+        help="A shell command that does it to {host}: the label `host`, or else the node's name. Default: you do it.",
+    )
+    force = click.option(
+        "--force",
+        is_flag=True,
+        help="Go on although `status` lists problems, or a shard stops with a host. Requests may fail.",
+    )
+    dry_run = click.option("--dry-run", is_flag=True, help="Check and say what would be done.")
+    return run(force(dry_run(target_options(output_option(function)))))
+
+
+@click.command()
+@click.option("--to", metavar="RELEASE", help="Default: the newest that a node or this command has.")
+@click.option("--keep-level", is_flag=True, help="Leave the feature level as it is, so that nodes can go back.")
+@_rolling_options
+def upgrade(
+    *, to: str | None, keep_level: bool, command: str | None, force: bool, dry_run: bool, target: Target, output: str
+) -> None:
+    """Move all nodes to another release, host by host.
+
+    The command names the next host to upgrade, and waits until that host is back and has caught up. When all hosts are
+    done, it raises the cluster's feature level, which enables the features of the new release. After that, no node can
+    return to the old release. If the command is interrupted, run it again.
+
+    --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
+
+    \b
+    raftcache upgrade --dry-run
+    raftcache upgrade
+    raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
+    raftcache upgrade --to 0.4.0        go back
+    """
+    from raftcache.cli.upgrade.plan import Rotation
+    from raftcache.cli.upgrade.runner import Rolling, first_look, is_older, release_for
+
+    cluster = first_look(target)
+    rotation = Rotation(cluster, release_for(cluster, to), force=force)
+    goes_back = is_older(rotation.release, than=release_for(cluster, None))
+    rolling = Rolling(_patient(target), rotation, command=command, raises_level=not (keep_level or goes_back))
+    _carry_out("upgrade", rolling, dry_run=dry_run, output=output)
+
+
+@click.command()
+@_rolling_options
+def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, output: str) -> None:
+    """Restart all nodes, host by host.
+
+    For new settings or a new kernel. Says which host to restart next, and waits until it is back and has caught up. If it is
+    interrupted, run it again.
+
+    --timeout is for each host, an hour unless given; then it ends with exit code 6.
+
+    \b
+    raftcache restart
+    raftcache restart --run 'ssh {host} sudo systemctl restart raftcache'
+    """
+    from raftcache.cli.upgrade.plan import Rotation
+    from raftcache.cli.upgrade.runner import Rolling, first_look
+
+    rotation = Rotation(first_look(target), "", force=force)
+    rolling = Rolling(_patient(target), rotation, command=command, raises_level=False)
+    _carry_out("restart", rolling, dry_run=dry_run, output=output)
+
+
+def _patient(target: Target) -> Target:
+    return patient(click.get_current_context(), target, HOST_SECONDS)
+
+
+def _carry_out(schema: str, rolling: "Rolling", *, dry_run: bool, output: str) -> None:
+    # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
+    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        description = rolling.preview() if dry_run else rolling.run()
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+    if output == JSON:
+        write_json(schema, {"dry_run": dry_run, "description": description})
+    else:
+        click.echo(description)

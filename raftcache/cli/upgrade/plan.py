@@ -1,0 +1,133 @@
+"""Decides the next step of a rolling restart or upgrade from successive states of the cluster. It does no I/O.
+
+    Wait ──► Restart(first host) ──► Wait ──► Restart(next host) ──► ... ──► Wait ──► Finish
+
+Rules of this file:
+- it needs only the response of `GetCluster`, which nodes of both releases give during an upgrade;
+- a host keeps its turn until it has restarted: two hosts are never told to stop;
+- the whole cluster is judged before each host, not only the host before it;
+- a replica has caught up when its *leader* knows that it holds what was committed one look ago. That needs no threshold, and comes
+  true under any load.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import Cluster, name_of
+
+VOTING = ("voter", "leaving")
+
+
+@dataclass(slots=True, frozen=True)
+class Wait:
+    """No host may stop now."""
+
+    reason: str
+
+
+@dataclass(slots=True, frozen=True)
+class Restart:
+    """This host may stop now."""
+
+    host: str
+
+
+@dataclass(slots=True, frozen=True)
+class Finish:
+    """All hosts have restarted and caught up."""
+
+
+class Rotation:
+    """One pass over all hosts. A node without the label `host` is a host of its own."""
+
+    def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
+        """`release`: what all nodes are to run; empty: any, after a restart. `force`: problems and outages are accepted."""
+        self.cluster = cluster
+        """The newest look."""
+        self.release = release
+        self.done: set[int] = set()
+        """The nodes that need no restart any more."""
+        self._force = force
+        self._started_ms = {node.node: node.started_ms for node in cluster.nodes}
+        self._turn = ""
+        self._note_restarts()
+
+    def hosts(self) -> dict[str, set[int]]:
+        """The nodes of each host, in the order of their turns."""
+        hosts: dict[str, set[int]] = {}
+        for node in self.cluster.nodes:
+            hosts.setdefault(node.host or name_of(self.cluster, node.node), set()).add(node.node)
+        return dict(sorted(hosts.items()))
+
+    def pending(self) -> list[str]:
+        """The hosts that have yet to restart."""
+        return [host for host, nodes in self.hosts().items() if not nodes <= self.done]
+
+    def step(self, cluster: Cluster) -> Wait | Restart | Finish:
+        """Takes a new look, a moment after the last."""
+        if cluster.epoch < self.cluster.epoch or not cluster.nodes:
+            return Wait("the node that answers has an old directory")
+        before, self.cluster = self.cluster, cluster
+        self._note_restarts()
+        pending = self.pending()
+        host = self._turn if self._turn in pending else next(iter(pending), "")
+        if reason := next(self._obstacles(before, host), ""):
+            return Wait(reason)
+        self._turn = host
+        return Restart(host) if host else Finish()
+
+    def _note_restarts(self) -> None:
+        for node in self.cluster.nodes:
+            if not self.release:
+                if self._has_restarted(node):
+                    self.done.add(node.node)
+            elif node.version == self.release:
+                self.done.add(node.node)
+            elif node.alive:
+                self.done.discard(node.node)
+
+    def _has_restarted(self, node: admin_pb2.Node) -> bool:
+        first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
+        return node.started_ms not in (0, first_ms)
+
+    def _obstacles(self, before: Cluster, host: str) -> Iterator[str]:
+        """Why `host` may not stop now; without a host, why the pass is not over."""
+        cluster, stopping = self.cluster, self.hosts().get(host, set())
+        yield from _unsteady_nodes(cluster, before=before)
+        if host or not self._force:
+            yield from _lagging_shards(cluster, before=before, stopping=stopping)
+        if self._force:
+            return
+        # A restart that brings new timeouts makes them uneven until it ends.
+        passing = {finding.text for finding in cluster.findings if finding.code == "uneven_timeouts"}
+        yield from (f"{problem} (--force goes on)" for problem in cluster.problems if problem not in passing)
+        for shard in cluster.shards:
+            lost = sum(each.node in stopping and each.membership in VOTING for each in shard.replicas)
+            if lost > shard.failure_tolerance:
+                yield f"shard {shard.shard} has no majority without {host} (--force accepts the outage)"
+
+
+def _unsteady_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
+    for node in cluster.nodes:
+        if not node.alive:
+            advice = "" if node.replicas else "; it holds nothing: `raftcache node remove` it if it is gone for good"
+            yield f"{node.name} does not answer{advice}"
+    steady = {(node.node, node.version, node.started_ms) for node in before.nodes if node.alive}
+    for node in cluster.nodes:
+        if (node.node, node.version, node.started_ms) not in steady:
+            yield f"{node.name} is catching up"
+
+
+def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) -> Iterator[str]:
+    committed = {shard.shard: shard.commit_index for shard in before.shards}
+    for shard in cluster.shards:
+        if not shard.leader:
+            yield f"shard {shard.shard} has no leader"
+        for replica in shard.replicas:
+            if replica.membership not in VOTING or replica.node in stopping:
+                continue
+            if replica.role == "unknown":
+                yield f"the replica of shard {shard.shard} on {name_of(cluster, replica.node)} does not run"
+            if "candidate" in replica.role or replica.match_index < committed.get(shard.shard, shard.commit_index):
+                yield f"{name_of(cluster, replica.node)} is catching up"

@@ -1,0 +1,1 @@
+"""The `@cached` decorator, which keeps the results of functions in the cluster."""

@@ -1,0 +1,171 @@
+"""Turns the arguments of a `@cached` function into a cache key and tags.
+
+A call is identified by two strings. Its *name* is what an invalidation removes. Its *variant* holds everything that the name leaves out
+or may confuse, such as the order of a dict, or the type of a template's field. Each variant of a name has a result of its own. So two
+calls that differ in such a detail never get each other's result, and invalidating one also invalidates the other.
+
+Only values whose whole state is known are accepted. Types are compared exactly, because a subclass may have more state than it shows.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
+from string import Formatter
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from raftcache.client.caching.module_names import class_name
+
+_SCALARS = frozenset(
+    {type(None), bool, int, float, complex, str, bytes, Decimal, UUID, date, timedelta, IPv4Address, IPv6Address}
+    | {PosixPath, PurePosixPath, WindowsPath, PureWindowsPath}
+)
+"""Types whose `repr` shows the whole value, and is the same in every process."""
+_CONTAINERS = (list, tuple, set, frozenset, dict)
+_FORMATTER = Formatter()
+
+
+@dataclass(frozen=True, slots=True)
+class CallKey:
+    """Identifies one call of a cached function."""
+
+    name: str
+    """The cache key, under which the result is stored and invalidated."""
+    variant: str
+    """Tells apart calls that have the same `name`. They have separate results, and are invalidated together."""
+
+
+def spell(value: Any, *, sort_dicts: bool = False) -> str:
+    """Returns text that is the same for this value in every process, and different for every other value.
+
+    With `sort_dicts`, dicts that differ only in their order get the same text.
+
+    Raises: `TypeError` if the value, or a part of it, has a type whose whole state is not known.
+    """
+    kind = type(value)
+    if kind in _SCALARS:
+        return ascii(value)
+    if kind in (datetime, time):
+        zone = value.tzinfo
+        if zone is None or type(zone) is timezone or (type(zone) is ZoneInfo and zone.key):
+            return ascii(value)
+        raise TypeError(
+            f"cached cannot make a key of the time zone {zone!r}: convert to UTC or a ZoneInfo, or give `key`"
+        )
+    if kind is dict:
+        pairs = [f"{spell(key)}:{spell(item, sort_dicts=sort_dicts)}" for key, item in value.items()]
+        return f"dict({','.join(sorted(pairs) if sort_dicts else pairs)})"
+    if kind in _CONTAINERS:
+        items = [spell(item, sort_dicts=sort_dicts) for item in value]
+        return f"{kind.__name__}({','.join(items if kind in (list, tuple) else sorted(items))})"
+    if issubclass(kind, Enum):
+        # Combined flags, and members that `_missing_` makes up, differ only in their value.
+        declared = kind.__members__.get(value.name) is value
+        content = "" if declared and type(value.value) not in _SCALARS else spell(value.value)
+        return f"{class_name(kind)}({value.name!a},{content})"
+    if kind.__bases__ == (tuple,) and hasattr(kind, "_fields") and not hasattr(value, "__dict__"):
+        return f"{class_name(kind)}({spell(kind._fields)},{spell(tuple(value), sort_dicts=sort_dicts)})"
+    raise TypeError(
+        f"cached cannot make a key or tag of a {kind.__name__}, which may have more state than it shows: "
+        "give `key` and name a field, as in key='user:{user.id}', or give a function"
+    )
+
+
+def _holds_set(value: Any) -> bool:
+    """Returns whether a value that `spell` accepts is a set, or has one inside."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    return isinstance(value, set | frozenset) or (isinstance(value, list | tuple) and any(map(_holds_set, value)))
+
+
+class Template:
+    """A template for a key or a tag, such as `"user:{user.id}"`. Its fields name parameters of the cached function."""
+
+    def __init__(self, text: str) -> None:
+        self._parts = list(_FORMATTER.parse(text))
+
+    def check_lossless(self) -> None:
+        """Checks that the template can serve as a key. Raises: `TypeError` if a field has a format specification, which
+        may round or cut its value.
+        """
+        for _, field, specification, _ in self._parts:
+            if specification:
+                raise TypeError(
+                    f"{{{field}:{specification}}} in a key may print different values alike: "
+                    "leave out the format, or give a function as `key`"
+                )
+
+    def key(self, arguments: Mapping[str, Any]) -> CallKey:
+        """Returns the cache key for a call with these arguments. Field values are percent-encoded as in a URL.
+
+        Raises: `TypeError` if a field names no parameter, or its value has a type that cannot be part of a key.
+        """
+        name, variant = "", []
+        for literal, field, _, conversion in self._parts:
+            name += literal
+            variant.append(literal)
+            if field is not None:
+                value = _field(field, arguments)
+                variant.append(spell(value))
+                name += quote(_printed(value, conversion), safe="", errors="surrogatepass")
+        return CallKey(name, ascii(variant))
+
+    def tag(self, arguments: Mapping[str, Any]) -> str:
+        """Returns the invalidation tag for a call with these arguments, formatted as an f-string would format it.
+
+        Values are not escaped, because users must write the same text for `invalidate_tag`. If different arguments give
+        the same tag, the only effect is more cache misses.
+
+        Raises: `TypeError` if a field names no parameter, or its value holds a set or has a type that cannot be part of a
+        key.
+        """
+        text = ""
+        for literal, field, specification, conversion in self._parts:
+            text += literal
+            if field is not None:
+                value = _field(field, arguments)
+                spell(value)
+                if _holds_set(value):
+                    raise TypeError(
+                        f"{{{field}}} is a set or holds one, which prints in another order in each process: give a function as `tags`"
+                    )
+                text += format(_FORMATTER.convert_field(value, conversion), specification or "")
+        return text
+
+
+def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
+    """Builds the cache key of a call from `name`, the string that the user's `key` function returned for `arguments`.
+
+    Raises: `TypeError` if `name` is not a string, or contains the memory address of an argument.
+    """
+    if not isinstance(name, str):
+        raise TypeError(f"the `key` function must return a str, and not {name!r}")
+    for parameter, value in arguments.items():
+        if f"{id(value):x}" in name.lower() or str(id(value)) in name:
+            raise TypeError(
+                f"the key {name!r} contains the memory address of `{parameter}`, which another object will have later: "
+                "use a field that identifies it"
+            )
+    return CallKey(name, ascii([name]))
+
+
+def _field(field: str, arguments: Mapping[str, Any]) -> Any:
+    """Returns the value of a field such as `user.id` or `user[id]`."""
+    if field.partition(".")[0].partition("[")[0] not in arguments:
+        raise TypeError(f"{{{field}}} in a key or tag names none of the function's parameters ({', '.join(arguments)})")
+    return _FORMATTER.get_field(field, (), arguments)[0]
+
+
+def _printed(value: Any, conversion: str | None) -> str:
+    """Returns the text of a field's value in a key. Containers get a canonical form, because a set prints in another
+    order in each process.
+    """
+    if isinstance(value, _CONTAINERS):
+        return spell(value, sort_dicts=True)
+    return format(_FORMATTER.convert_field(value, conversion))

@@ -1,0 +1,281 @@
+"""Reads and stores one result of a `cached` function, and decides which caller computes it. The code is written as
+flows (see `steps`).
+
+    {cached:KEY}           the result, its variant (see `cache_keys`), and its seal
+    {cached:KEY}:VARIANT   the same for another variant than that of the first key, which is rare
+    {cached:KEY}:claim     a random token, while somebody computes
+    cached-tag:TAG         a random token
+
+Rules of this file:
+- invalidating a key deletes its claim, then its result. A result is stored only while the claim has the token that it had before
+  the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache at Facebook", 3.2.1);
+- invalidating a tag deletes its token. Tags lie in other slots, so they are checked on every read: the seal is a hash of the
+  tokens as they were before the computation;
+- the seal of another variant also covers the revision that created `{cached:KEY}`, so deleting that key invalidates all variants;
+- losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
+- a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never evicted, and `lfu`
+  would otherwise take these keys first, because they were used only once;
+- whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
+  `compute_timeout` would never be cached;
+- a call made by the computation of the same key, also from a task that this has started, does not wait for its own claim;
+- all requests but those of an invalidation go through the client's `CircuitBreaker`;
+- ages are read from remaining TTLs: the clocks of clients are never compared.
+"""
+
+import hashlib
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from struct import Struct
+from typing import Any, TypeVar
+
+from raftcache.client.caching.cache_keys import CallKey
+from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
+from raftcache.client.flows.retry import Core
+from raftcache.client.flows.steps import Flow, Pause
+from raftcache.client.flows.unary import run_operation
+from raftcache.client.model import ops, when
+from raftcache.client.model.codecs import Codec
+from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
+from raftcache.client.model.expiry import SECONDS_MAX
+from raftcache.client.model.keys import shortened, tag_key
+from raftcache.client.model.results import Entry
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError
+from raftcache.statemachine.model.slots import slot_of
+
+T = TypeVar("T")
+
+OVERDUE_SECONDS = 3600.0
+"""How long a claim stays after it is overdue, for a late result."""
+POLL_SECONDS_MIN = 0.005
+POLL_SECONDS_MAX = 0.2
+"""Pauses of a waiting caller double: it adds little to a short computation, and asks five times a second during a long one."""
+TOKEN_BYTES = 16
+TURNS_MAX = 2
+"""Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
+
+_HEAD = Struct(">16s16sd?")
+"""The header of a stored result: its variant, its seal, the final seconds of the TTL in which it is stale, and whether
+it is None. The encoded value follows."""
+_FORMAT = b"raftcache memo 2"
+"""Goes into the seal, so results of another format are misses."""
+_CLAIMANTS: ContextVar[tuple["Memo", ...]] = ContextVar("raftcache_claimants", default=())
+"""The calls that have taken a claim in this context, or in the one that it was copied from. Some may have ended since."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """The parameters of `cached`; times in seconds."""
+
+    ttl: float
+    negative_ttl: float
+    stale_ttl: float
+    jitter: float
+    compute_timeout: float
+    codec: Codec
+
+
+@dataclass(frozen=True, slots=True)
+class Hit:
+    """A stored result."""
+
+    value: Any
+    fresh: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The right to store a result."""
+
+    key: bytes
+    token: bytes
+    seal: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class _Lookup:
+    """The entries of a cached result and of its tags, as one lookup has read them from the cluster."""
+
+    key: bytes
+    """Where the result of this call's variant is stored."""
+    entry: Entry | None
+    tags: list[Entry | None]
+    generation: int
+    """The revision that created the first variant's key, if `key` is that of another variant; else 0."""
+
+
+class Memo:
+    """One call of a cached function: `look`, after a miss `store`, and always `release`."""
+
+    def __init__(self, core: Core, policy: Policy, key: CallKey, tags: list[str]) -> None:
+        self._core = core
+        self._policy = policy
+        self._key = b"{cached:%b}" % shortened(key.name)
+        self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
+        self._claim_key = self._key + b":claim"
+        self._tag_keys = sorted({tag_key(tag) for tag in tags})
+        self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
+        self._claim: Claim | None = None
+        self._claim_lease = 0
+        """The lease under which this caller has, or may have, written the claim; 0: none."""
+        self._leased_tags: list[tuple[int, ops.Operation[Any]]] = []
+        """For each token that this caller may have created: its lease, and the operation that detaches it from the lease."""
+        self._turns: set[int] = set()
+        """Revisions of the claims that it has waited for."""
+
+    def look(self) -> Flow[Hit | None]:
+        """Returns the cached result, and waits for it if another caller is computing it. Returns None if this caller
+        must compute it.
+
+        Raises: `CircuitOpen` during an outage.
+        """
+        if any(outer._claims_key_of(self) for outer in _CLAIMANTS.get()):
+            return None
+        self._core.breaker.admit(self._shards())
+        clock, pause = self._core.clock, POLL_SECONDS_MIN
+        give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
+        while True:
+            found = yield from self._read()
+            hit = self._hit(found)
+            if hit is not None and hit.fresh:
+                return hit
+            if (yield from self._try_claim(found)):
+                return None
+            if hit is not None or len(self._turns) > TURNS_MAX or clock.monotonic_ns() >= give_up_ns:
+                return hit
+            yield Pause(pause)
+            pause = min(2 * pause, POLL_SECONDS_MAX)
+
+    def store(self, data: bytes | None) -> Flow[None]:
+        """Stores the encoded result, unless it was invalidated since `look`."""
+        policy, claim = self._policy, self._claim
+        if claim is None:
+            return
+        ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
+        value = _HEAD.pack(self._variant, claim.seal, policy.stale_ttl, data is None) + (data or b"")
+        put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
+        store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
+        yield from self._run(store)
+
+    def release(self) -> Flow[None]:
+        """Revokes this caller's leases, so that the next caller may compute the result. Errors are ignored, because the
+        claim expires by itself.
+        """
+        self._claim = None
+        with suppress(RaftCacheError):
+            if self._claim_lease:
+                yield from self._send(revoke_lease, self._claim_lease)
+            for lease, detach in self._leased_tags:
+                yield from self._run(detach)
+                yield from self._send(revoke_lease, lease)
+
+    def invalidate(self) -> Flow[None]:
+        """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
+        for key in (self._claim_key, self._key):
+            yield from run_operation(self._core, ops.delete(key), None)
+
+    def _claims_key_of(self, other: "Memo") -> bool:
+        """Returns whether this call is computing the result of the same key as `other`, so that `other` would wait for
+        it.
+        """
+        return (
+            bool(self._claim)
+            and self._key == other._key
+            and self._core.options.namespace == other._core.options.namespace
+        )
+
+    def _read(self) -> Flow[_Lookup]:
+        """Reads the stored result for this call's arguments, and the entries of its tags, from the cluster."""
+        entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
+        self._core.breaker.on_answer(self._shards())
+        if entry is None or len(entry.value) < _HEAD.size or entry.value.startswith(self._variant):
+            return _Lookup(self._key, entry, tags, 0)
+        key = b"%b:%b" % (self._key, self._variant.hex().encode())
+        other = yield from self._run(ops.get(key))
+        return _Lookup(key, other, tags, entry.create_revision)
+
+    def _hit(self, found: _Lookup) -> Hit | None:
+        entry = found.entry
+        if entry is None or len(entry.value) < _HEAD.size:
+            return None
+        _, seal, stale_seconds, is_none = _HEAD.unpack_from(entry.value)
+        if seal != self._seal(found, [b"" if tag is None else tag.value for tag in found.tags]):
+            return None
+        try:
+            value = None if is_none else self._policy.codec.decode(entry.value[_HEAD.size :])
+        except ValueError:
+            return None
+        return Hit(value, fresh=entry.ttl > stale_seconds)
+
+    def _try_claim(self, found: _Lookup) -> Flow[bool]:
+        """Tries to claim the right to compute the result, and returns whether that succeeded.
+
+        It returns False if another caller is computing, or has stored a result since the lookup `found`.
+        """
+        held = yield from self._run(ops.get(self._claim_key))
+        if held is not None and held.ttl > OVERDUE_SECONDS:
+            self._turns.add(held.revision)
+            return False
+        token = os.urandom(TOKEN_BYTES) if held is None else held.value
+        unchanged = [
+            when.revision(found.key) == (0 if found.entry is None else found.entry.revision),
+            when.revision(self._claim_key) == (0 if held is None else held.revision),
+        ]
+        self._claim_lease = self._claim_lease or (yield from self._grant_lease(self._claim_key))
+        put = ops.put(
+            self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=self._claim_lease
+        )
+        taken = yield from self._run(ops.txn(unchanged, [put]))
+        if taken:
+            self._claim = Claim(found.key, token, self._seal(found, (yield from self._tag_tokens(found.tags))))
+            _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
+        return taken.succeeded
+
+    def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
+        """Returns the random value (token) that is stored for each tag, given the tags' entries as last read.
+
+        It creates missing tokens, and extends the TTLs so that every token outlives the result.
+        """
+        policy, tokens = self._policy, []
+        needed = policy.compute_timeout + max(policy.ttl, policy.negative_ttl) + policy.stale_ttl
+        ttl = needed + OVERDUE_SECONDS
+        for key, entry in zip(self._tag_keys, entries, strict=True):
+            token, current = os.urandom(TOKEN_BYTES), entry
+            if current is None:
+                lease = yield from self._grant_lease(key)
+                self._leased_tags.append((lease, ops.cas(key, token, token, ttl=ttl)))
+                current = (yield from self._run(ops.cas(key, None, token, ttl=ttl, lease=lease))).current
+            if current is not None and current.ttl < needed:
+                yield from self._run(ops.touch(key, ttl))
+            tokens.append(token if current is None else current.value)
+        return tokens
+
+    def _grant_lease(self, key: bytes) -> Flow[int]:
+        """Grants a lease for `key` that outlasts the longest wait for other callers and an overdue computation after it."""
+        ttl = (TURNS_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
+        return self._send(grant_lease, key, min(ttl, SECONDS_MAX))
+
+    def _run(self, operation: ops.Operation[T]) -> Flow[T]:
+        """Runs one operation under the circuit breaker and returns its result. A read is linearizable."""
+        return self._send(run_operation, operation, consistency="linearizable")
+
+    def _send(self, request: Callable[..., Flow[T]], *args: object, **options: object) -> Flow[T]:
+        """Makes a request with the timeout that the circuit breaker allows, and tells the breaker if it times out."""
+        breaker = self._core.breaker
+        timeout = breaker.timeout(self._shards(), self._core.options.timeout_of(None))
+        try:
+            return (yield from request(self._core, *args, timeout=timeout, **options))
+        except (DeadlineExceeded, AmbiguousResult) as error:
+            breaker.on_timeout(self._shards() if error.shard is None else [error.shard])
+            raise
+
+    def _shards(self) -> list[int]:
+        """Returns the shards of the result and of its tags, as far as the client knows them."""
+        return [self._core.routes.shard_of(slot) for slot in self._slots]
+
+    def _seal(self, found: _Lookup, tokens: list[bytes]) -> bytes:
+        parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
+        return hashlib.sha256(b"\0".join(parts)).digest()[:16]

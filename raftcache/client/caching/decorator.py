@@ -1,0 +1,208 @@
+"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `memo` talks to the cluster."""
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, ParamSpec, Protocol, TypeVar, cast
+
+from raftcache.client.async_client import AsyncClient
+from raftcache.client.caching.cache_keys import CallKey, Template, custom_key, spell
+from raftcache.client.caching.cached_call import Memo, Policy
+from raftcache.client.caching.function_identity import identify
+from raftcache.client.flows.circuit_breaker import CircuitOpen
+from raftcache.client.flows.retry import Core
+from raftcache.client.flows.steps import Flow
+from raftcache.client.model import codecs
+from raftcache.client.model.codecs import Codec
+from raftcache.client.model.expiry import Duration, milliseconds
+from raftcache.client.sync_client import Client
+from raftcache.errors import InvalidRequest, RaftCacheError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+_LOG = logging.getLogger("raftcache.cached")
+
+
+class CachedFunction(Protocol[P, T_co]):
+    """What `cached` makes of a function."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Drops the result for these arguments. To be awaited if the function is."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]": ...
+
+
+def cached(
+    client: Client | AsyncClient,
+    *,
+    ttl: Duration,
+    key: str | Callable[..., str] | None = None,
+    tags: Sequence[str] | Callable[..., Iterable[str]] = (),
+    negative_ttl: Duration | None = None,
+    stale_ttl: Duration | None = None,
+    jitter: float = 0.1,
+    codec: Codec = codecs.JSON,
+    compute_timeout: Duration = 30.0,
+    fail_open: bool = True,
+) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
+    """Keeps the results of a function in the cluster. One caller of all processes computes a result; the others wait for it.
+
+    A function needs a `Client`, a coroutine function an `AsyncClient`. Exceptions are not cached.
+
+    - `ttl`: how long a result is fresh; `negative_ttl`: the same for None. `jitter` shortens each by up to this share.
+    - `stale_ttl`: for so much longer, callers take the old result instead of waiting for the one who computes.
+    - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the function's
+      name with all arguments. `function.invalidate(...)` drops one result, `client.invalidate_tag` all with a tag.
+    - `compute_timeout`: after so long another caller computes too. Nobody waits longer than twice this.
+    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a timeout,
+      calls do not wait for the cluster until it answers a probe: they call the function, or raise `DeadlineExceeded`, at once.
+
+    Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
+    """
+    if not 0 <= jitter < 1:
+        raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
+    if not isinstance(codec, Codec):
+        raise TypeError(f"codec is a Codec such as `codecs.JSON`, and not {codec!r}")
+    policy = Policy(
+        ttl=milliseconds("ttl", ttl) / 1000,
+        negative_ttl=milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
+        stale_ttl=milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
+        jitter=jitter,
+        compute_timeout=milliseconds("compute_timeout", compute_timeout) / 1000,
+        codec=codec,
+    )
+
+    def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
+        if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
+            raise TypeError(f"{function!r}: `def` is cached with a Client, `async def` with an AsyncClient")
+        cache = _FunctionCache(function, policy, _key_maker(client, function, key), tags, fail_open=fail_open)
+        call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
+        # A real function, so that it works as a method and frameworks see whether to await it.
+        wrapper: Any = functools.wraps(function)(call)
+        wrapper.invalidate = invalidate
+        return cast(CachedFunction[P, T], wrapper)
+
+    return decorate
+
+
+def _key_maker(
+    client: Client | AsyncClient, function: Callable[..., Any], key: str | Callable[..., str] | None
+) -> Callable[[inspect.BoundArguments], CallKey]:
+    """Returns a function that computes the cache key from the arguments of a call of `function`. `key` is the parameter
+    of `cached`.
+    """
+    if callable(key):
+        return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
+    if key is not None:
+        template = Template(key)
+        template.check_lossless()
+        return lambda bound: template.key(bound.arguments)
+    identity = identify(function, (frozenset(client._options.endpoints), client._options.namespace))
+
+    def default_key(bound: inspect.BoundArguments) -> CallKey:
+        values = bound.arguments.values()
+        name = f"{identity.name}({','.join([spell(value, sort_dicts=True) for value in values])})"
+        return CallKey(name, identity.variant + spell(tuple(values)))
+
+    return default_key
+
+
+class _FunctionCache:
+    """One decorated function."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        policy: Policy,
+        key_of: Callable[[inspect.BoundArguments], CallKey],
+        tags: Sequence[str] | Callable[..., Iterable[str]],
+        *,
+        fail_open: bool,
+    ) -> None:
+        self._function = function
+        self._name = f"{function.__module__}.{getattr(function, '__qualname__', type(function).__name__)}"
+        self._signature = inspect.signature(function)
+        self._policy = policy
+        self._key_of = key_of
+        self._tags = tags if callable(tags) else [Template(tag) for tag in _listed(tags)]
+        self._fail_open = fail_open
+
+    def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
+        """The wrapper, and its `invalidate`."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            driver = client._here()
+            memo = self._memo(driver.core, args, kwargs)
+            try:
+                hit = driver.run(self._forgiving(memo.look()))
+                if hit is not None:
+                    return hit.value
+                return driver.run(self._keep(memo, self._function(*args, **kwargs)))
+            finally:
+                driver.run(memo.release())
+
+        def invalidate(*args: Any, **kwargs: Any) -> None:
+            driver = client._here()
+            driver.run(self._memo(driver.core, args, kwargs).invalidate())
+
+        return call, invalidate
+
+    def for_asyncio(self, client: AsyncClient) -> tuple[Callable[..., Any], Callable[..., Any]]:
+        """The same, to be awaited."""
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            driver = client._here()
+            memo = self._memo(driver.core, args, kwargs)
+            try:
+                hit = await driver.run(self._forgiving(memo.look()))
+                if hit is not None:
+                    return hit.value
+                return await driver.run(self._keep(memo, await self._function(*args, **kwargs)))
+            finally:
+                await driver.run(memo.release())
+
+        async def invalidate(*args: Any, **kwargs: Any) -> None:
+            driver = client._here()
+            await driver.run(self._memo(driver.core, args, kwargs).invalidate())
+
+        return call, invalidate
+
+    def _memo(self, core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Memo:
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        if callable(self._tags):
+            tags = _listed(self._tags(*bound.args, **bound.kwargs))
+        else:
+            tags = [tag.tag(bound.arguments) for tag in self._tags]
+        return Memo(core, self._policy, self._key_of(bound), tags)
+
+    def _keep(self, memo: Memo, result: Any) -> Flow[Any]:
+        """Stores a result, and returns it as a hit would: what the codec changes must not depend on who computed."""
+        codec, data = self._policy.codec, None
+        if result is not None:
+            data = codec.encode(result)
+            result = codec.decode(data)
+        yield from self._forgiving(memo.store(data))
+        return result
+
+    def _forgiving(self, flow: Flow[T]) -> Flow[T | None]:
+        try:
+            return (yield from flow)
+        except RaftCacheError as error:
+            if not self._fail_open:
+                raise
+            # The timeout that opened the circuit was logged. A line for every call would flood the log.
+            if not isinstance(error, CircuitOpen):
+                _LOG.warning("%s runs without its cache: %s", self._name, error)
+            return None
+
+
+def _listed(tags: Iterable[str]) -> list[str]:
+    if isinstance(tags, str):
+        raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
+    return list(tags)

@@ -1,0 +1,1 @@
+"""The client's logic without I/O: routing, retries, sessions, batches and leases."""

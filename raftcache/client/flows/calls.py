@@ -1,0 +1,267 @@
+"""What a client does beside single operations. Each function is a method of both clients: see `methods`.
+
+A flow's result is what the method returns; several flows are pages of an iterator.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, overload
+
+from raftcache.client.flows.batch import BatchRun
+from raftcache.client.flows.leases import ask, ask_about, holder_of
+from raftcache.client.flows.retry import Core, Course
+from raftcache.client.flows.routes import shard_map_of
+from raftcache.client.flows.steps import Flow
+from raftcache.client.flows.unary import NO_SLOT, adopt, is_stale, perform, run_operation
+from raftcache.client.model.arguments import whole
+from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
+from raftcache.client.model.expiry import Duration, milliseconds
+from raftcache.client.model.keys import bounds_of, encode_key, tag_key
+from raftcache.client.model.ops import (
+    DELETE_RANGE,
+    RANDOM_KEY,
+    SCAN,
+    SHARD_MAP,
+    Operation,
+    age_of,
+    delete,
+    entry_of,
+    get,
+)
+from raftcache.client.model.options import Consistency
+from raftcache.client.model.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.v1 import kv_pb2, lease_pb2, shard_map_pb2, types_pb2
+
+SCAN_PAGE_ENTRIES = 1_000
+"""Below the server's maximum of 4,096: a page of small entries fits one network round trip."""
+
+
+@overload
+def batch(
+    core: Core,
+    operations: Sequence[Operation[Value]],
+    *,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Value | RaftCacheError]]: ...
+@overload
+def batch(
+    core: Core,
+    operations: Sequence[Operation[Any]],
+    *,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Outcome]]: ...
+def batch(
+    core: Core,
+    operations: Sequence[Operation[Any]],
+    *,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Any]]:
+    """Runs many operations, each on its own, and returns a result or an error for each, in their order.
+
+    Not atomic. Operations on one key take effect in the order given, one after the other.
+    """
+    return BatchRun(core, operations, timeout, consistency).run()
+
+
+def get_many(
+    core: Core,
+    keys: Iterable[str | bytes],
+    *,
+    max_age: Duration | None = None,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Entry | None]]:
+    """`get` of many keys, in any shards, with one request to each node. There is no common snapshot.
+
+    Raises the error of the first key that could not be read; `batch` returns them one by one.
+    """
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"keys is a list of keys, and not the one key {keys!r}")
+    reads = [get(key, max_age=max_age) for key in keys]
+    found: list[Any] = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
+    for outcome in found:
+        if isinstance(outcome, RaftCacheError):
+            raise outcome
+    return found
+
+
+def scan(
+    core: Core,
+    *,
+    prefix: str | bytes | None = None,
+    start: str | bytes | None = None,
+    end: str | bytes | None = None,
+    limit: int | None = None,
+    keys_only: bool = False,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Iterator[Flow[list[Entry]]]:
+    """The entries with a prefix, or in `[start, end)`, in key order, fetched page by page.
+
+    There is no common snapshot of pages, nor of shards. `timeout` is each page's.
+    """
+    lo, hi = bounds_of(prefix, start, end)
+    request = kv_pb2.ScanRequest(lo=lo, hi=hi, keys_only=keys_only)
+    limit = None if limit is None else whole("limit", limit)
+    return _pages(core, request, limit, is_stale(core, consistency), core.options.timeout_of(timeout))
+
+
+def count(
+    core: Core,
+    *,
+    prefix: str | bytes | None = None,
+    start: str | bytes | None = None,
+    end: str | bytes | None = None,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[int]:
+    """The number of keys with a prefix, or in `[start, end)`. Counts as `scan` reads."""
+    lo, hi = bounds_of(prefix, start, end)
+    request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), is_stale(core, consistency)
+    found, last = 0, False
+    while not last:
+        response = yield from _fetch_page(core, request, stale, timeout)
+        found += response.count
+        last = not request.page_token
+    return found
+
+
+def delete_range(
+    core: Core,
+    *,
+    prefix: str | bytes | None = None,
+    start: str | bytes | None = None,
+    end: str | bytes | None = None,
+    progress: Callable[[int], object] | None = None,
+    timeout: float | None = None,
+) -> Flow[int]:
+    """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile stay.
+
+    Not atomic: it works in small steps, each with the whole `timeout`, and tells `progress` the number so far. The number lacks
+    the keys of steps whose answer was lost. A range needs a bound: `start=bytes(1)` means every key.
+
+    Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
+    """
+    lo, hi = bounds_of(prefix, start, end)
+    request, deleted = kv_pb2.DeleteRangeRequest(lo=lo, hi=hi), 0
+    response: kv_pb2.DeleteRangeResponse
+    while True:
+        try:
+            # Like a read, a step may be repeated without a session.
+            course = Course(core, timeout)
+            response = yield from perform(core, course, DELETE_RANGE, request, NO_SLOT, writes=False, stale=False)
+        except RaftCacheError as error:
+            refused = error.definite and error.attempts == 1 and not isinstance(error, DeadlineExceeded | ClientClosed)
+            if not request.token or (refused and not deleted):
+                raise
+            halfway = f"the range delete stopped after {deleted} keys or more; repeat it for the rest: {error.message}"
+            raise course.marked(AmbiguousResult(halfway)) from error
+        deleted += response.deleted
+        if progress is not None and response.deleted:
+            progress(deleted)
+        if not response.next_token:
+            return deleted
+        request.token = response.next_token
+
+
+def random_key(core: Core, *, timeout: float | None = None) -> Flow[bytes | None]:
+    """One of all keys, each about equally likely; None if there is none. Asks every shard."""
+    request = kv_pb2.RandomKeyRequest()
+    response = yield from perform(core, Course(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False)
+    return response.key or None
+
+
+def invalidate_tag(core: Core, tag: str, *, timeout: float | None = None) -> Flow[None]:
+    """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+    yield from run_operation(core, delete(tag_key(tag)), timeout)
+
+
+def shard_map(core: Core, *, timeout: float | None = None) -> Flow[ShardMap]:
+    """The routing table, as some node knows it now."""
+    response = yield from _ask_any(core, Course(core, timeout))
+    return shard_map_of(response)
+
+
+def grant_lease(core: Core, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
+    """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
+    request = lease_pb2.GrantLeaseRequest(key=encode_key(key), ttl_ms=milliseconds("ttl", ttl))
+    return int((yield from ask(core, request, slot_of(request.key), timeout, once=True)).lease)
+
+
+def keep_alive(core: Core, lease: int, *, timeout: float | None = None) -> Flow[float]:
+    """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
+    return float((yield from ask_about(core, lease_pb2.KeepAliveRequest, lease, timeout, once=True)).ttl_ms / 1000)
+
+
+def revoke_lease(core: Core, lease: int, *, timeout: float | None = None) -> Flow[bool]:
+    """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
+    return bool((yield from ask_about(core, lease_pb2.RevokeLeaseRequest, lease, timeout, once=True)).found)
+
+
+def lease_info(core: Core, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
+    """The remaining time and the keys of a lease; None if it is gone."""
+    found = yield from ask_about(core, lease_pb2.GetLeaseRequest, lease, timeout)
+    return LeaseInfo(found.ttl_ms / 1000, found.granted_ttl_ms / 1000, tuple(found.keys)) if found.ttl_ms else None
+
+
+def lock_holder(core: Core, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
+    """Who holds a lock; None if it is free."""
+    request = lease_pb2.ObserveLockRequest(name=encode_key(name))
+    return holder_of((yield from ask(core, request, slot_of(request.name), timeout)))
+
+
+def ping(core: Core, *, timeout: float | None = None) -> Flow[Pong]:
+    """Asks any node whether it is there."""
+    started_ns = core.clock.monotonic_ns()
+    course = Course(core, timeout)
+    response = yield from _ask_any(core, course)
+    seconds = (core.clock.monotonic_ns() - started_ns) / NS_PER_SECOND
+    return Pong(course.endpoint, response.answered_by, response.cluster, seconds)
+
+
+# --- What they share ------------------------------------------------------------------------------------------------
+
+
+def _pages(
+    core: Core, request: kv_pb2.ScanRequest, left: int | None, stale: bool, timeout: float
+) -> Iterator[Flow[list[Entry]]]:
+    """The pages of a scan; each is run to its end before the next is asked for. One may be empty and yet not the last."""
+
+    def page() -> Flow[list[Entry]]:
+        nonlocal left
+        request.limit = SCAN_PAGE_ENTRIES if left is None else min(left, SCAN_PAGE_ENTRIES)
+        response = yield from _fetch_page(core, request, stale, timeout)
+        if left is not None:
+            left -= response.count
+        age = age_of(max((header.age_ms for header in response.headers), default=0))
+        return [entry_of(entry, age) for entry in response.entries]
+
+    if left != 0:
+        yield page()
+        while request.page_token and (left is None or left > 0):
+            yield page()
+
+
+def _fetch_page(core: Core, request: kv_pb2.ScanRequest, stale: bool, timeout: float | None) -> Flow[Any]:
+    """One page, after which `request` asks for the next: its token is empty after the last. The page has the whole timeout."""
+    if stale:
+        request.consistency = types_pb2.CONSISTENCY_STALE
+    response = yield from perform(core, Course(core, timeout), SCAN, request, NO_SLOT, writes=False, stale=stale)
+    request.page_token = response.next_page_token
+    return response
+
+
+def _ask_any(core: Core, course: Course) -> Flow[Any]:
+    """A node's shard map, which the client goes by from now on."""
+    request = shard_map_pb2.ShardMapRequest()
+    response = yield from perform(core, course, SHARD_MAP, request, NO_SLOT, writes=False, stale=False)
+    if response.shards:
+        failure = yield from adopt(core, course, response)
+        if failure is not None:
+            raise course.marked(failure.error)
+    return response

@@ -1,0 +1,246 @@
+"""Leases, locks and elections as flows: every decision, once for both clients. `lock_contexts` runs them in `with` blocks.
+
+The one rule: *the holder gives up first*. The cluster counts a TTL from the moment at which its leader proposes the renewal. The holder
+counts from before it sent it, and trusts only `TRUSTED` of it.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
+
+from raftcache.client.flows.retry import Core, Course
+from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor
+from raftcache.client.flows.unary import perform
+from raftcache.client.model.arguments import seconds, whole
+from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded, LockHeld, LockLost
+from raftcache.client.model.expiry import Duration, milliseconds
+from raftcache.client.model.keys import encode_key
+from raftcache.client.model.ops import SERVICE, Method
+from raftcache.client.model.results import Guard, Holder
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import LeaseExpired, RaftCacheError
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.v1 import lease_pb2
+
+Signal = TypeVar("Signal", bound=Waiter)
+
+TRUSTED: Final = 0.9
+"""Shard time may run 1 % fast. The rest is for the holder's own clock, and for its timer to fire."""
+RENEWALS_PER_TTL: Final = 3
+WAIT_SECONDS_MAX: Final = 1.0
+"""Of one request; nodes wait no longer."""
+PAUSE_SECONDS: Final = 0.05
+"""After a request that brought nothing."""
+
+
+# --- Single requests ------------------------------------------------------------------------------------------------
+
+
+def ask(core: Core, request: Any, slot: int, timeout: float | None, *, once: bool = False) -> Flow[Any]:
+    """Sends a request of `lease.proto`. `once`: a repetition would matter, so it goes under a session."""
+    name = type(request).__name__.removesuffix("Request")
+    method = Method(f"{SERVICE}/{name}", getattr(lease_pb2, f"{name}Response").FromString)
+    return perform(core, Course(core, timeout), method, request, slot, writes=once, stale=False)
+
+
+def ask_about(core: Core, kind: type, lease: int, timeout: float | None, *, once: bool = False) -> Flow[Any]:
+    """The same for a request that names nothing but a lease."""
+    lease = whole("lease", lease, lo=1)
+    return ask(core, kind(lease=lease), lease % SLOT_COUNT, timeout, once=once)
+
+
+def holder_of(response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> Holder | None:
+    """Who holds the lock, by an answer."""
+    holder = response.holder
+    return Holder(holder.value, holder.token, holder.lease, holder.waiting) if holder.token else None
+
+
+def next_holder(core: Core, name: bytes, known: Holder | None) -> Flow[Holder | None]:
+    """Waits until the lock's holder is not `known`."""
+    token = known.token if known else 0
+    request = lease_pb2.ObserveLockRequest(name=name, known_token=token, wait_ms=int(WAIT_SECONDS_MAX * 1000))
+    while (response := (yield from ask(core, request, slot_of(name), None))).holder.token == token:
+        yield Pause(PAUSE_SECONDS)
+    return holder_of(response)
+
+
+# --- What a `with` block holds --------------------------------------------------------------------------------------
+
+
+def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[Core, Signal], Lease[Signal]]":
+    """Returns a function that makes a new `Lease` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    data, ttl_ms = encode_key(key), milliseconds("ttl", ttl)
+    return lambda core, lost: Lease(core, lost, data, ttl_ms)
+
+
+def lock_factory(
+    name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
+) -> "Callable[[Core, Signal], Lock[Signal]]":
+    """Returns a function that makes a new `Lock` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    key, ttl_ms = encode_key(name), milliseconds("ttl", ttl)
+    wait_seconds = math.inf if wait is None or wait == math.inf else seconds("wait", wait)
+    data = value.encode() if isinstance(value, str) else value
+    return lambda core, lost: Lock(core, lost, key, ttl_ms, wait_seconds, data)
+
+
+class Lease(Generic[Signal]):
+    """A lease that is kept alive: what `Client.lease` gives. Pass it as `lease=`; `id` is its number.
+
+    `lost` is a `threading.Event`, or an `asyncio.Event`. It is set before the lease can expire, and at the end of the block.
+    `ensure()` raises `LeaseExpired` from then on.
+    """
+
+    def __init__(self, core: Core, lost: Signal, key: bytes, ttl_ms: int) -> None:
+        self.id = 0
+        self._core = core
+        self._lost = lost
+        self._key = key
+        self._ttl_ms = ttl_ms
+        self._period = self._ttl_ms / 1000 / RENEWALS_PER_TTL
+        self._renewed_at = -math.inf
+        """When the last grant or renewal that succeeded was first sent."""
+
+    def __index__(self) -> int:
+        return self.id
+
+    @property
+    def lost(self) -> Signal:
+        """Looks at the clock, too: after a pause of the process it is right before any timer has fired."""
+        if self._left() <= 0:
+            self._lost.set()
+        return self._lost
+
+    def ensure(self) -> None:
+        """Raises: `LeaseExpired` if it is lost. Asks nobody."""
+        if self.lost.is_set():
+            raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
+
+    def asking(self) -> Flow[None]:
+        """The first request. Without its answer nobody can revoke what it was granted."""
+        self._renewed_at = self._now()
+        request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
+        self.id = (yield from self._ask(request, once=True)).lease
+
+    def acquiring(self) -> Flow[None]:
+        """After `asking`, before the block."""
+        if self._due_in() <= 0:
+            yield from self._renew(None)
+        self.ensure()
+
+    def keeping(self) -> Flow[None]:
+        """Beside the block, until the lease is lost. No step of it lasts beyond that moment."""
+        try:
+            while not (self.lost.is_set() or self._core.closed):
+                if (due_in := self._due_in()) > 0:
+                    yield WaitFor(self._lost, due_in)
+                    continue
+                try:
+                    yield from self._renew(min(self._left(), self._period, self._core.options.timeout_of(None)))
+                except LeaseExpired:
+                    return
+                except RaftCacheError:
+                    yield WaitFor(self._lost, max(0.0, min(self._left(), PAUSE_SECONDS)))
+        finally:
+            self._lost.set()
+
+    def releasing(self) -> Flow[None]:
+        """After the block. Where the cluster does not answer, the lease expires by itself."""
+        self._lost.set()
+        if self.id:
+            with suppress(RaftCacheError):
+                yield from self._ask(lease_pb2.RevokeLeaseRequest(lease=self.id))
+
+    def _renew(self, timeout: float | None) -> Flow[None]:
+        sent_at = self._now()
+        yield from self._ask(lease_pb2.KeepAliveRequest(lease=self.id), timeout)
+        self._renewed_at = sent_at
+
+    def _ask(self, request: Any, timeout: float | None = None, *, once: bool = False) -> Flow[Any]:
+        return ask(self._core, request, slot_of(self._key), timeout, once=once)
+
+    def _left(self) -> float:
+        return round(self._renewed_at + TRUSTED * self._ttl_ms / 1000 - self._now(), 4)
+
+    def _due_in(self) -> float:
+        return round(self._renewed_at + self._period - self._now(), 4)
+
+    def _now(self) -> float:
+        return self._core.clock.monotonic_ns() / NS_PER_SECOND
+
+
+class Lock(Lease[Signal]):
+    """A lock that is held: what `Client.lock` and `Election.campaign` give. It is a `Lease` in the slot of its name.
+
+    `token` is higher than that of every earlier holder. Pass `guard` as `guard=` to writes. `lost` is set before the lock can expire
+    and pass on; `ensure()` raises `LockLost` from then on.
+    """
+
+    def __init__(self, core: Core, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
+        super().__init__(core, lost, name, ttl_ms)
+        self.token = 0
+        self._wait = wait
+        self._value = value
+        self._holder: Holder | None = None
+        """By the last answer."""
+
+    @property
+    def guard(self) -> Guard:
+        """Name and token."""
+        return Guard(self._key, self.token)
+
+    def ensure(self) -> None:
+        """Raises: `LockLost` if it is lost. Asks nobody."""
+        if self.lost.is_set():
+            raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
+
+    def check_not_blocking(self, wanted: Lease[Any]) -> None:
+        """Checks that the holder of this lock would not wait for itself by asking for `wanted`.
+
+        Raises: `LockHeld` if `wanted` is the same lock of the same client.
+        """
+        if isinstance(wanted, Lock) and wanted._core is self._core and wanted._key == self._key:
+            raise LockHeld(
+                f"this thread or task holds the lock {self._key!r} already, and a lock is not reentrant",
+                holder=self._holder,
+            )
+
+    def acquiring(self) -> Flow[None]:
+        """Once the cluster has answered, a waiter outlasts its outages, and queues again if its claim has expired."""
+        give_up_at = self._renewed_at + self._wait
+        while True:
+            try:
+                if self.id and self._due_in() <= 0:
+                    yield from self._renew(None)
+                if self.token:
+                    break
+                if self._now() >= give_up_at:
+                    raise LockHeld(f"somebody else holds the lock {self._key!r}", holder=self._holder)
+                if self.id:
+                    yield from self._observe(give_up_at)
+                else:
+                    yield Pause(max(0.0, min(WAIT_SECONDS_MAX, give_up_at - self._now())))
+                    yield from self.asking()
+            except LeaseExpired:
+                if self.token:
+                    self._lost.set()
+                    break
+                self.id = 0
+            except (DeadlineExceeded, AmbiguousResult):
+                if self._now() >= give_up_at:
+                    raise
+        self.ensure()
+
+    def asking(self) -> Flow[None]:
+        """Joins the queue."""
+        self._renewed_at = self._now()
+        request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
+        self._learn((yield from self._ask(request, once=True)))
+
+    def _observe(self, give_up_at: float) -> Flow[None]:
+        wait = max(0.0, min(WAIT_SECONDS_MAX, self._due_in(), give_up_at - self._now()))
+        request = lease_pb2.ObserveLockRequest(name=self._key, lease=self.id, wait_ms=math.ceil(wait * 1000))
+        self._learn((yield from self._ask(request)))
+
+    def _learn(self, answer: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
+        self.id, self.token, self._holder = answer.lease, answer.token, holder_of(answer)

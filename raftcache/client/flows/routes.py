@@ -1,0 +1,232 @@
+"""Chooses the endpoint for a request from the shard map, the leader hints in responses, and the recent failures of
+endpoints.
+
+Rules of this file:
+- everything here is a hint. A wrong one costs a hop or a definite refusal, never a wrong answer;
+- any node answers any request. The leader is asked if it is known and answers, else a node with a replica, else any endpoint, the
+  least recently failed first;
+- once an endpoint has failed, those that have answered before are preferred: the address that a node announces may not be reachable
+  from here, as behind NAT;
+- an endpoint that did not answer is left alone for `AVOID_SECONDS`, unless nothing else is left; then one call at a time tries it;
+- an endpoint counts as not answering when attempts have timed out on it for `UNANSWERED_SECONDS` with no success in between, be it
+  one long attempt or many short ones;
+- safe with threads without a lock: single reads and writes of dicts, and a table that is replaced as a whole.
+"""
+
+from dataclasses import dataclass
+from random import Random
+
+from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS
+from raftcache.client.model.results import NodeInfo, ShardInfo, ShardMap
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import IdentityMismatch
+from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.v1 import shard_map_pb2, types_pb2
+
+AVOID_SECONDS = 1.0
+"""About as long as a process takes to restart."""
+UNANSWERED_SECONDS = 1.75
+"""How long attempts must time out on an endpoint before the client avoids it. A transport needs 1.5 s to detect a
+silent connection. A client that moved on earlier would try each of its dropped connections in turn, and never detect
+that."""
+
+NO_SHARD = -1
+
+
+class Table:
+    """One shard map, made for looking up."""
+
+    __slots__ = ("epoch", "replicas", "shards", "slots")
+
+    def __init__(self, response: shard_map_pb2.ShardMapResponse) -> None:
+        self.epoch = response.epoch
+        self.slots = [NO_SHARD] * SLOT_COUNT
+        """Shard by slot."""
+        addresses = {node.node: node.client_address for node in response.nodes}
+        self.replicas: dict[int, tuple[str, ...]] = {}
+        """The addresses of the nodes that have a replica, by shard."""
+        for route in response.shards:
+            for owned in route.ranges:
+                self.slots[owned.lo : owned.hi] = [route.shard] * (owned.hi - owned.lo)
+            known = (addresses.get(node, "") for node in route.replica_nodes)
+            self.replicas[route.shard] = tuple(address for address in known if address)
+
+
+@dataclass(slots=True)
+class LeaderReport:
+    """One endpoint's answer to the question which nodes lead."""
+
+    asked_ns: int
+    response: shard_map_pb2.ShardMapResponse | None = None
+    """The endpoint's shard map. While a request for it is in flight, this is the previous answer if that is recent, and
+    otherwise None."""
+
+    def is_recent(self, now_ns: int) -> bool:
+        """Returns whether the report was requested recently enough to be newer than every write that counts as slow by
+        now.
+        """
+        return now_ns - self.asked_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
+
+
+class ClientRoutes:
+    """The routes of one client in one process."""
+
+    def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random) -> None:
+        self._direct = direct
+        self._random = random
+        self.table: Table | None = None
+        self.table_due = True
+        """The table is missing, or known to be old: the next flow that needs it fetches it."""
+        self.cluster = ""
+        """Which one this is: learned at first contact, and held. Invariant: it never changes."""
+        self.leaders: dict[int, str] = {}
+        """The leader's address by shard, as last heard of."""
+        self._endpoints = seeds
+        """The configured ones, then those of the table. The first is where requests without a shard go, until it fails; it
+        is chosen at random, so that many clients spread."""
+        self.has_others = len(seeds) > 1
+        """Whether there is more than one endpoint."""
+        self._heard: set[str] = set()
+        """Endpoints that have answered this client before."""
+        self._seeds = seeds
+        self._first = random.randrange(len(seeds))
+        self._failed_ns: dict[str, int] = {}
+        """When an endpoint did not answer, if it has not since."""
+        self._unanswered_ns: dict[str, int] = {}
+        """When the first attempt began that timed out on an endpoint, if no attempt has succeeded there since."""
+        self.reports: dict[str, LeaderReport] = {}
+        """What each endpoint said about leaders when a slow write last asked it."""
+
+    def shard_of(self, slot: int) -> int:
+        """The shard that owns `slot`; `NO_SHARD` where it is not known, or the slot is none."""
+        table = self.table
+        return NO_SHARD if table is None or slot < 0 else table.slots[slot]
+
+    def endpoint_for(self, shard: int, *, stale: bool, now_ns: int) -> str:
+        """The endpoint to ask."""
+        failed = self._failed_ns
+        if not failed and not stale and self._direct:
+            leader = self.leaders.get(shard)
+            if leader is not None:
+                return leader
+        endpoint = self._choose(shard, stale=stale, now_ns=now_ns)
+        if endpoint in failed:
+            # This call finds out whether it answers again; others go elsewhere meanwhile.
+            failed[endpoint] = now_ns
+        return endpoint
+
+    def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
+        failed = self._failed_ns
+        if self._direct and shard != NO_SHARD:
+            if not stale:
+                leader = self.leaders.get(shard)
+                if leader is not None and self._answers(leader, now_ns):
+                    return leader
+            table = self.table
+            replicas = table.replicas.get(shard, ()) if table is not None else ()
+            candidates = [address for address in replicas if self._answers(address, now_ns)]
+            if failed:
+                candidates = [address for address in candidates if address in self._heard]
+            if candidates:
+                return self._random.choice(candidates)
+        endpoints = self._endpoints
+        count = len(endpoints)
+        first = self._first
+        for offset in range(count):
+            endpoint = endpoints[(first + offset) % count]
+            if not failed or self._answers(endpoint, now_ns):
+                # Stays there: connections that are in use already are better than others.
+                self._first = (first + offset) % count
+                return endpoint
+        return min(endpoints, key=lambda endpoint: failed.get(endpoint, 0))
+
+    def on_answer(self, endpoint: str) -> None:
+        """Records that `endpoint` has served a request."""
+        if self._failed_ns:
+            self._failed_ns.pop(endpoint, None)
+        if self._unanswered_ns:
+            self._unanswered_ns.pop(endpoint, None)
+        self._heard.add(endpoint)
+
+    def learn(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
+        """An answer came from `endpoint`, with this header."""
+        self.on_answer(endpoint)
+        hint = header.leader_address
+        if hint:
+            self.leaders[header.shard] = hint
+            table = self.table
+            if table is not None and header.epoch > table.epoch:
+                self.table_due = True
+        elif not stale:
+            # No hint and a linearizable answer: it leads.
+            self.leaders[header.shard] = endpoint
+
+    def on_not_leader(self, shard: int, endpoint: str, hint: str) -> bool:
+        """`endpoint` could not serve `shard`. Returns whether it named another node to ask at once."""
+        if hint and hint != endpoint:
+            self.leaders[shard] = hint
+            return self._direct
+        if self.leaders.get(shard) == endpoint:
+            self.leaders.pop(shard, None)
+        if self._endpoints[self._first % len(self._endpoints)] == endpoint:
+            self._first += 1
+        return False
+
+    def on_timeout(self, endpoint: str, *, began_ns: int, now_ns: int) -> bool:
+        """Records that an attempt on `endpoint` has timed out. Returns whether another endpoint should be asked at once."""
+        since_ns = self._unanswered_ns.setdefault(endpoint, began_ns)
+        return now_ns - since_ns >= UNANSWERED_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
+
+    def on_unreachable(self, endpoint: str, now_ns: int) -> bool:
+        """`endpoint` did not answer. Returns whether there is another that may."""
+        self._failed_ns[endpoint] = now_ns
+        return any(self._answers(other, now_ns) for other in self._endpoints)
+
+    def adopt(self, response: shard_map_pb2.ShardMapResponse, endpoint: str) -> None:
+        """The shard map that `endpoint` gave, unless the one at hand is newer. Raises: `IdentityMismatch` for another cluster's."""
+        table = self.table
+        cluster = str(response.cluster)
+        if self.cluster and cluster != self.cluster:
+            raise IdentityMismatch(
+                f"the shard map is of cluster {cluster}; this client belongs to cluster {self.cluster}",
+                metadata={"cluster": cluster},
+            )
+        self.cluster = cluster
+        self._heard.add(endpoint)
+        self._failed_ns.pop(endpoint, None)
+        self.table_due = False
+        if table is not None and response.epoch < table.epoch:
+            return
+        for route in response.shards:
+            if route.leader_address:
+                self.leaders[route.shard] = route.leader_address
+        if table is None or response.epoch > table.epoch:
+            self.table = Table(response)
+        if self._direct:
+            # In gateway mode the nodes' own addresses may lead nowhere from here.
+            addresses = (node.client_address for node in response.nodes if node.client_address)
+            self._endpoints = tuple(dict.fromkeys((*self._seeds, *addresses)))
+            self.has_others = len(self._endpoints) > 1
+
+    def _answers(self, endpoint: str, now_ns: int) -> bool:
+        failed_ns = self._failed_ns.get(endpoint)
+        return failed_ns is None or now_ns - failed_ns > AVOID_SECONDS * NS_PER_SECOND
+
+
+def shard_map_of(response: shard_map_pb2.ShardMapResponse) -> ShardMap:
+    """The routing table as callers see it."""
+    addresses = {node.node: node.client_address for node in response.nodes}
+    return ShardMap(
+        response.epoch,
+        response.cluster,
+        tuple(
+            ShardInfo(
+                route.shard,
+                tuple((owned.lo, owned.hi) for owned in route.ranges),
+                route.leader_address,
+                tuple(addresses.get(node, "") for node in route.replica_nodes),
+            )
+            for route in response.shards
+        ),
+        tuple(NodeInfo(node.node, node.name, node.client_address) for node in response.nodes),
+    )

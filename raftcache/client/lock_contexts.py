@@ -1,0 +1,330 @@
+"""The `with` blocks and decorators of leases, locks and elections. `leases` decides; a thread or a task here runs its renewals.
+
+`Client.lock` and its relatives return a `LeaseContext`, which only describes what to ask for. Each `with` block and each call of a
+decorated function makes a `Lease` of its own, so one context may be used any number of times, by any threads or tasks at once.
+"""
+
+import asyncio
+import functools
+import inspect
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+
+from raftcache.client.async_driver import AsyncDriver
+from raftcache.client.flows.calls import lock_holder
+from raftcache.client.flows.leases import Lease, Lock, lock_factory, next_holder
+from raftcache.client.flows.retry import Core
+from raftcache.client.model.expiry import Duration
+from raftcache.client.model.keys import encode_key
+from raftcache.client.model.options import DEFAULT_LEASE_TTL
+from raftcache.client.model.results import Holder
+from raftcache.client.sync_driver import SyncDriver
+from raftcache.errors import RaftCacheError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Held = TypeVar("Held", bound=Lease[Any])
+
+LINGER_SECONDS = 1.0
+"""Many times what a write takes, and all that an outage adds to a cancellation."""
+
+_HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raftcache_held_locks", default=())
+"""The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
+
+
+class _NotEntered:
+    """Explains the mistake of using a context in place of the lock or lease that its `with` block gives."""
+
+    _STATEMENT = "with"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: write `{self._STATEMENT} ... as held:`, and use `held`>"
+
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            raise AttributeError(
+                f"{type(self).__name__} has no attribute {name!r}, and holds nothing itself. Write "
+                f"`{self._STATEMENT} ... as held:`. The block acquires and releases, and `held` is the lock or lease"
+            )
+
+
+class LeaseContext(_NotEntered, Generic[Held]):
+    """What `Client.lease`, `Client.lock` and `Election.campaign` return: a context manager that is also a decorator.
+
+    Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the object.
+    A decorated function cannot see `lost`, so its call raises `LockLost` or `LeaseExpired` at the end if it lost what it held.
+    """
+
+    def __init__(
+        self, here: Callable[[], SyncDriver], new: Callable[[Core, threading.Event], Held], *, ensure: bool = False
+    ) -> None:
+        self._here = here
+        self._new = new
+        self._ensure = ensure
+        self._blocks: _OpenBlocks[AbstractContextManager[Held]] = _OpenBlocks()
+
+    def __enter__(self) -> Held:
+        manager = self._hold(ensure=self._ensure)
+        held = manager.__enter__()
+        self._blocks.add(manager, sys._getframe(1), threading.get_ident())
+        return held
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """Wraps `function` so that each call holds the lease or lock. Raises: `TypeError` for a generator or coroutine
+        function.
+        """
+        _check_decorated(function, is_async=False)
+
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self._hold(ensure=True):
+                result = function(*args, **kwargs)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError(f"{function!r} returns a coroutine, which would run unprotected: use `async with`")
+                return result
+
+        return call
+
+    @contextmanager
+    def _hold(self, *, ensure: bool) -> Iterator[Held]:
+        """Acquires a new lease or lock, renews it during a `with` block, and releases it afterwards.
+
+        With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
+        """
+        driver = self._here()
+        held = self._new(driver.core, threading.Event())
+        keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
+        try:
+            with _refusing_reentry(held, threading.get_ident()):
+                driver.run(held.asking())
+                driver.run(held.acquiring())
+            keeper.start()
+            yield held
+            if ensure:
+                held.ensure()
+        finally:
+            # A forked child leaves the lease to its parent.
+            if driver.process_id == os.getpid():
+                driver.run(held.releasing())
+                if keeper.is_alive():
+                    keeper.join()
+
+
+class AsyncLeaseContext(_NotEntered, Generic[Held]):
+    """The `LeaseContext` of an `AsyncClient`, for `async with` and for decorating an `async def`. Tasks may share the object."""
+
+    _STATEMENT = "async with"
+
+    def __init__(
+        self, here: Callable[[], AsyncDriver], new: Callable[[Core, asyncio.Event], Held], *, ensure: bool = False
+    ) -> None:
+        self._here = here
+        self._new = new
+        self._ensure = ensure
+        self._blocks: _OpenBlocks[AbstractAsyncContextManager[Held]] = _OpenBlocks()
+
+    async def __aenter__(self) -> Held:
+        manager, frame = self._hold(ensure=self._ensure), sys._getframe(1)
+        held = await manager.__aenter__()
+        self._blocks.add(manager, frame, asyncio.current_task())
+        return held
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
+
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+        """Wraps a coroutine function so that each call holds the lease or lock. Raises: `TypeError` for any other
+        function.
+        """
+        _check_decorated(function, is_async=True)
+
+        @functools.wraps(function)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            async with self._hold(ensure=True):
+                return await function(*args, **kwargs)
+
+        return call
+
+    @asynccontextmanager
+    async def _hold(self, *, ensure: bool) -> AsyncIterator[Held]:
+        """Acquires a new lease or lock, renews it during an `async with` block, and releases it afterwards.
+
+        With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
+        """
+        driver = self._here()
+        held = self._new(driver.core, asyncio.Event())
+        try:
+            with _refusing_reentry(held, asyncio.current_task()):
+                await _ask(driver, held)
+                await driver.run(held.acquiring())
+            # A TaskGroup would wrap what the caller's block raises.
+            keeper = driver.loop.create_task(driver.run(held.keeping()), name="raftcache-keep-alive")
+            try:
+                yield held
+                if ensure:
+                    held.ensure()
+            finally:
+                keeper.cancel()
+                await asyncio.wait([keeper])
+        finally:
+            await driver.run(held.releasing())
+
+
+@dataclass(slots=True, eq=False)
+class _Block(Generic[T]):
+    """A `with` block that has begun: the context manager that ends it, and the stack frame and thread or task that began it."""
+
+    manager: T
+    frame: FrameType
+    owner: object
+
+
+class _OpenBlocks(Generic[T]):
+    """The `with` blocks of one lease context that were entered and not yet left.
+
+    Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame, even in a
+    generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or task.
+    """
+
+    def __init__(self) -> None:
+        self._blocks: list[_Block[T]] = []
+
+    def add(self, manager: T, frame: FrameType, owner: object) -> None:
+        """Records that a `with` block was entered, from the stack frame `frame` in the thread or task `owner`.
+        `manager` is the context manager that must be called to leave it.
+        """
+        self._blocks.append(_Block(manager, frame, owner))
+
+    def take(self, frame: FrameType, owner: object) -> T:
+        """Removes the block that `frame` or the thread or task `owner` entered last, and returns its context manager.
+
+        Raises: `RuntimeError` if neither has entered a block, unless exactly one block is open.
+        """
+        blocks = self._blocks.copy()
+        own = [each for each in blocks if each.frame is frame] or [each for each in blocks if each.owner == owner]
+        if not own and len(blocks) != 1:
+            raise RuntimeError("a shared lock or lease must be left by the thread or task that entered it")
+        block = (own or blocks)[-1]
+        self._blocks.remove(block)
+        return block.manager
+
+
+@contextmanager
+def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
+    """Wraps the acquisition of `wanted`, and records a lock as held by the thread or task `owner` afterwards.
+
+    Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
+    """
+    # A task inherits the context of its creator, and may wait for the creator's lock.
+    held = [(owner, lock) for holder, lock in _HELD_LOCKS.get() if holder == owner and not lock.lost.is_set()]
+    for _, lock in held:
+        lock.check_not_blocking(wanted)
+    yield
+    if isinstance(wanted, Lock):
+        _HELD_LOCKS.set((*held, (owner, wanted)))
+
+
+def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
+    """Checks that the whole body of `function` would run while the lease is held. Raises: `TypeError` for a generator,
+    or if `is_async` does not match.
+    """
+    for layer in (function, inspect.unwrap(function)):
+        if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
+            raise TypeError(
+                f"{function!r} is a generator, which runs after its call has returned: use `with` inside it"
+            )
+    if inspect.iscoroutinefunction(function) != is_async:
+        raise TypeError(f"{function!r}: decorate `def` with a Client, and `async def` with an AsyncClient")
+
+
+async def _ask(driver: AsyncDriver, held: Lease[Any]) -> None:
+    """A cancelled task lingers for the answer: a claim that nobody knows of blocks its lock for a whole TTL."""
+    asking = driver.loop.create_task(driver.run(held.asking()), name="raftcache-grant")
+    try:
+        await asyncio.wait([asking])
+    except asyncio.CancelledError:
+        with suppress(TimeoutError, RaftCacheError):
+            await asyncio.wait_for(asking, LINGER_SECONDS)
+        raise
+    asking.result()
+
+
+class Election:
+    """Chooses one leader among candidates: what `Client.election` gives. It is the lock of the same name."""
+
+    def __init__(self, here: Callable[[], SyncDriver], name: str | bytes) -> None:
+        self._here = here
+        self._name = encode_key(name)
+
+    def campaign(
+        self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
+    ) -> LeaseContext[Lock[threading.Event]]:
+        """Returns a context manager that waits until the caller is elected, and resigns at the end of the `with` block.
+        Leadership ends earlier if `lost` is set. Observers see `value`.
+
+        Raises: `LockHeld` after `wait` seconds, or at once if this thread leads already.
+        """
+        return LeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
+
+    def leader(self) -> Holder | None:
+        """Who leads now."""
+        driver = self._here()
+        return driver.run(lock_holder(driver.core, self._name))
+
+    def observe(self) -> Iterator[Holder | None]:
+        """Who leads now, and after each change; None: nobody. A leader that comes and goes between two looks is left out.
+
+        Raises: `DeadlineExceeded` if the cluster does not answer for the client's timeout.
+        """
+        driver, leader = self._here(), self.leader()
+        while True:
+            yield leader
+            leader = driver.run(next_holder(driver.core, self._name, leader))
+
+
+class AsyncElection:
+    """As `Election`, for `async with`, `await` and `async for`."""
+
+    def __init__(self, here: Callable[[], AsyncDriver], name: str | bytes) -> None:
+        self._here = here
+        self._name = encode_key(name)
+
+    def campaign(
+        self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
+    ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
+        """See `Election.campaign`."""
+        return AsyncLeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
+
+    async def leader(self) -> Holder | None:
+        """See `Election.leader`."""
+        driver = self._here()
+        return await driver.run(lock_holder(driver.core, self._name))
+
+    async def observe(self) -> AsyncIterator[Holder | None]:
+        """See `Election.observe`."""
+        driver, leader = self._here(), await self.leader()
+        while True:
+            yield leader
+            leader = await driver.run(next_holder(driver.core, self._name, leader))

@@ -1,0 +1,89 @@
+"""From objects to the bytes of a value, and back:
+
+    from raftcache import codecs
+
+    rc.put("user:42", codecs.JSON.encode({"name": "Ada"}))
+
+`BYTES` takes bytes as they are, `JSON` and `MSGPACK` take what their formats can hold. `MSGPACK` needs the package msgpack.
+There is no plain pickle: whoever can write a key could run code in every program that reads it.
+"""
+
+import hmac
+import json
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from raftcache.client.model.keys import encode_value
+from raftcache.errors import ConfigError
+
+__all__ = ["BYTES", "JSON", "MSGPACK", "Codec", "signed_pickle"]
+
+SECRET_BYTES_MIN = 32
+SIGNATURE_BYTES = 32
+"""Both as SHA-256's output (RFC 2104, section 3)."""
+_PURPOSE = b"raftcache pickle\0"
+"""Signed with the data, so that nothing else which a program signs with the same secret passes for a pickle."""
+
+
+@dataclass(frozen=True, slots=True)
+class Codec:
+    """A pair of functions; make your own for another format."""
+
+    name: str
+    """`cached` does not take values that were stored under another name."""
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+    """Raises `ValueError` for bytes that it cannot read."""
+
+
+def signed_pickle(secret: bytes, *older: bytes) -> Codec:
+    """Pickle with an HMAC-SHA256, which is checked before anything is unpickled. Signs with `secret`, and accepts `older` ones too.
+
+    Values are not encrypted, and who can write keys can copy a signed value from one key to another.
+    Raises: `ConfigError` for a secret of less than 32 bytes.
+    """
+    secrets = (secret, *older)
+    if not all(type(each) is bytes and len(each) >= SECRET_BYTES_MIN for each in secrets):
+        raise ConfigError(f"a secret has at least {SECRET_BYTES_MIN} bytes: make one with secrets.token_bytes()")
+
+    def encode(value: Any) -> bytes:
+        data = pickle.dumps(value, protocol=5)
+        return _signature(secret, data) + data
+
+    def decode(signed: bytes) -> Any:
+        signature, data = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
+        if not any(hmac.compare_digest(signature, _signature(each, data)) for each in secrets):
+            raise ValueError("the value is not signed with a known secret; it was not unpickled")
+        try:
+            return pickle.loads(data)
+        except (AttributeError, ImportError, TypeError) as error:
+            raise ValueError(f"the value's class is gone or has changed: {error}") from error
+
+    return Codec("signed pickle", encode, decode)
+
+
+def _signature(secret: bytes, data: bytes) -> bytes:
+    return hmac.digest(secret, _PURPOSE + data, "sha256")
+
+
+def _msgpack() -> ModuleType:
+    try:
+        return import_module("msgpack")
+    except ImportError as error:
+        raise ImportError("codecs.MSGPACK needs another package: pip install msgpack") from error
+
+
+def _unpack(data: bytes) -> Any:
+    try:
+        return _msgpack().unpackb(data, strict_map_key=False)
+    except TypeError as error:
+        raise ValueError(f"a map has a key that no dict can have: {error}") from error
+
+
+BYTES = Codec("bytes", encode_value, bytes)
+JSON = Codec("json", lambda value: json.dumps(value, separators=(",", ":")).encode(), json.loads)
+MSGPACK = Codec("msgpack", lambda value: _msgpack().packb(value), _unpack)

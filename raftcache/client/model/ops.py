@@ -1,0 +1,546 @@
+"""Operations as values, for `batch` and `txn`:
+
+    from raftcache import ops
+
+    rc.batch([ops.put("a", b"1"), ops.get("b"), ops.incr("hits")])
+
+Each function here is also a method of both clients and both pipelines. An operation is not changed by being sent, so one may be used many
+times.
+"""
+
+# These functions say what the methods take, return and raise; `make proto` writes `methods.py` from them. A new operation needs its
+# function, one that reads its answer, and an `OperationKind` with the function's name in capitals.
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, overload
+
+from google.protobuf.message import Message
+
+from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX, items, whole
+from raftcache.client.model.errors import ConditionFailed
+from raftcache.client.model.expiry import Duration, Ttl, fill_expiry, milliseconds
+from raftcache.client.model.keys import encode_key, encode_value
+from raftcache.client.model.results import (
+    CasResult,
+    DeleteResult,
+    Entry,
+    Guard,
+    OperationValue,
+    PutResult,
+    TxnResult,
+    Value,
+)
+from raftcache.client.model.when import Condition, fill_condition
+from raftcache.errors import InvalidRequest, error_of
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
+
+__all__ = [
+    "append",
+    "cas",
+    "delete",
+    "get",
+    "get_and_delete",
+    "get_and_set",
+    "get_and_touch",
+    "incr",
+    "persist",
+    "put",
+    "touch",
+    "ttl",
+    "txn",
+]
+
+T_co = TypeVar("T_co", covariant=True)
+Request = TypeVar("Request", bound=Message)
+Response = TypeVar("Response", bound=Message)
+
+SERVICE = "/raftcache.v1.KvService"
+AGE_UNKNOWN_MS = 0xFFFF_FFFF
+"""See `ResponseHeader.age_ms`."""
+
+
+class Method(NamedTuple):
+    """A method of the service with one request and one answer."""
+
+    path: str
+    parse: Callable[[bytes], Any]
+    """From the answer's bytes."""
+
+
+class StreamMethod(NamedTuple, Generic[Request, Response]):
+    """A method of the service with a stream of messages each way."""
+
+    path: str
+    parse: Callable[[bytes], Response]
+
+
+class OperationKind(NamedTuple):
+    """One kind of operation."""
+
+    field: str
+    """Its name in the messages `Operation` and `OperationResult`."""
+    method: Method
+    writes: bool
+    read: Callable[[Any, bytes], Any]
+    """From the answer's message, and the key, to the result. Raises: `ConditionFailed`."""
+
+
+class Operation(Generic[T_co]):
+    """One operation; made by the functions of this module."""
+
+    __slots__ = ("keys", "kind", "message", "size", "slot")
+
+    def __init__(self, kind: OperationKind, message: Any, keys: tuple[bytes, ...], size: int) -> None:
+        self.kind = kind
+        self.message = message
+        self.keys = keys
+        """All keys it names, the first of which decides its slot."""
+        self.slot: int = slot_of(keys[0])
+        self.size = size
+        """Bytes of keys and values."""
+
+    def result_of(self, response: Any) -> T_co:
+        """The result that an answer stands for. Raises: `ConditionFailed`."""
+        result: T_co = self.kind.read(response, self.keys[0])
+        return result
+
+    def __repr__(self) -> str:
+        shown = ", ".join(repr(key) for key in self.keys[:3])
+        return f"<{self.kind.field} {shown}{', ...' if len(self.keys) > 3 else ''}>"
+
+
+# --- Get ------------------------------------------------------------------------------------------------------------
+
+
+def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry | None]:
+    """The entry of a key; None if there is no such key.
+
+    With `max_age` the nearest replica answers if it is at most so many seconds behind, else the leader.
+    """
+    data = encode_key(key)
+    message = kv_pb2.GetRequest(key=data)
+    if max_age is not None:
+        message.max_age_ms = min(milliseconds("max_age", max_age), AGE_UNKNOWN_MS - 1)
+    return Operation(GET, message, (data,), len(data))
+
+
+def _read_get(response: kv_pb2.GetResponse, _: bytes) -> Entry | None:
+    if not response.HasField("entry"):
+        return None
+    age_ms = response.header.age_ms
+    return entry_of(response.entry, age_of(age_ms) if age_ms else 0.0)
+
+
+GET = OperationKind("get", Method(f"{SERVICE}/Get", kv_pb2.GetResponse.FromString), False, _read_get)
+
+
+# --- Put and delete -------------------------------------------------------------------------------------------------
+
+
+def put(
+    key: str | bytes,
+    value: bytes,
+    *,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+    keep_ttl: bool = False,
+    if_absent: bool = False,
+    if_exists: bool = False,
+    if_version: int | None = None,
+    if_revision: int | None = None,
+    return_previous: bool = False,
+    lease: SupportsIndex | None = None,
+    guard: Guard | None = None,
+) -> Operation[PutResult]:
+    """Writes a key if all conditions hold. `if_revision` compares `Entry.revision`; 0 means that the key is absent.
+
+    The key expires after `ttl` seconds, or at that `datetime`. With `sliding` each read begins the TTL anew. Without `ttl` the key
+    loses the one that it had, unless `keep_ttl`. The same holds for its `lease`. `guard` shows a lock's token.
+
+    Raises: `ConditionFailed` with what is stored; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+    """
+    data, content = encode_key(key), encode_value(value)
+    message = kv_pb2.PutRequest(key=data, value=content)
+    if ttl is not None or sliding or keep_ttl:
+        fill_expiry(message, ttl, sliding=sliding, keep_ttl=keep_ttl)
+    if return_previous:
+        message.return_previous = True
+    if if_absent or if_exists or if_version is not None or if_revision is not None:
+        _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+    if lease is not None:
+        message.lease = whole("lease", lease, lo=1)
+    if guard is not None:
+        _fill_guard(message.guard, guard)
+    return Operation(PUT, message, (data,), len(data) + len(content))
+
+
+def _read_put(response: kv_pb2.PutResponse, key: bytes) -> PutResult:
+    if not response.succeeded:
+        raise _condition_failed(response, key)
+    header = response.header
+    previous = entry_of(response.previous) if response.HasField("previous") else None
+    return PutResult(header.revision, header.shard, previous)
+
+
+PUT = OperationKind("put", Method(f"{SERVICE}/Put", kv_pb2.PutResponse.FromString), True, _read_put)
+
+
+def delete(
+    key: str | bytes,
+    *,
+    if_absent: bool = False,
+    if_exists: bool = False,
+    if_version: int | None = None,
+    if_revision: int | None = None,
+    return_previous: bool = False,
+    guard: Guard | None = None,
+) -> Operation[DeleteResult]:
+    """Removes a key if all conditions hold. Removing an absent key is not an error; the result says so.
+
+    Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
+    """
+    data = encode_key(key)
+    message = kv_pb2.DeleteRequest(key=data)
+    if return_previous:
+        message.return_previous = True
+    if if_absent or if_exists or if_version is not None or if_revision is not None:
+        _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+    if guard is not None:
+        _fill_guard(message.guard, guard)
+    return Operation(DELETE, message, (data,), len(data))
+
+
+def _read_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
+    if not response.succeeded:
+        raise _condition_failed(response, key)
+    header = response.header
+    previous = entry_of(response.previous) if response.HasField("previous") else None
+    return DeleteResult(response.deleted, header.revision, header.shard, previous)
+
+
+DELETE = OperationKind("delete", Method(f"{SERVICE}/Delete", kv_pb2.DeleteResponse.FromString), True, _read_delete)
+
+
+def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
+    if not isinstance(guard, Guard):
+        raise TypeError(f"guard is `lock.guard` or `Guard(name, token)`, and not {guard!r}")
+    message.lock, message.token = encode_key(guard.lock), whole("token", guard.token, lo=1)
+
+
+def _fill_own(
+    add: Callable[[], types_pb2.Condition],
+    if_absent: bool,
+    if_exists: bool,
+    if_version: int | None,
+    if_revision: int | None,
+) -> None:
+    """Conditions on the key of the operation itself."""
+    if if_absent or if_exists:
+        if if_absent and if_exists:
+            raise InvalidRequest("if_absent and if_exists cannot both hold")
+        add().exists = if_exists
+    if if_version is not None:
+        add().version = whole("if_version", if_version, hi=UINT64_MAX)
+    if if_revision is not None:
+        add().mod_revision = whole("if_revision", if_revision, hi=UINT64_MAX)
+
+
+def _condition_failed(
+    response: kv_pb2.PutResponse | kv_pb2.DeleteResponse | kv_pb2.IncrementResponse,
+    key: bytes,
+    what: str = "a condition",
+) -> ConditionFailed:
+    current = entry_of(response.current) if response.HasField("current") else None
+    stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
+    error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
+    error.shard = response.header.shard
+    return error
+
+
+# --- Compare and swap -----------------------------------------------------------------------------------------------
+
+
+def cas(
+    key: str | bytes,
+    expected: bytes | None,
+    value: bytes,
+    *,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+    keep_ttl: bool = False,
+    lease: SupportsIndex | None = None,
+) -> Operation[CasResult]:
+    """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
+    data, content = encode_key(key), encode_value(value)
+    message = kv_pb2.CompareAndSwapRequest(key=data, value=content)
+    fill_expiry(message, ttl, sliding=sliding, keep_ttl=keep_ttl)
+    size = len(data) + len(content)
+    if expected is not None:
+        message.expected = encode_value(expected)
+        size += len(message.expected)
+    if lease is not None:
+        message.lease = whole("lease", lease, lo=1)
+    return Operation(CAS, message, (data,), size)
+
+
+def _read_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
+    current = entry_of(response.current) if response.HasField("current") else None
+    return CasResult(response.succeeded, current, response.header.revision, response.header.shard)
+
+
+CAS = OperationKind(
+    "compare_and_swap",
+    Method(f"{SERVICE}/CompareAndSwap", kv_pb2.CompareAndSwapResponse.FromString),
+    True,
+    _read_cas,
+)
+
+
+# --- Increment ------------------------------------------------------------------------------------------------------
+
+
+def incr(
+    key: str | bytes,
+    delta: int = 1,
+    *,
+    initial: int = 0,
+    minimum: int | None = None,
+    maximum: int | None = None,
+    ttl: Ttl | None = None,
+    sliding: bool = False,
+) -> Operation[int]:
+    """Adds to the number at a key, stored as decimal digits; an absent key counts as `initial`. Returns the sum.
+
+    `ttl` counts only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+
+    Raises: `ConditionFailed`, with what is stored and its TTL, if the sum would pass `minimum` or `maximum`;
+    `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
+    """
+    data = encode_key(key)
+    message = kv_pb2.IncrementRequest(
+        key=data,
+        delta=whole("delta", delta, INT64_MIN, INT64_MAX),
+        initial=whole("initial", initial, INT64_MIN, INT64_MAX),
+    )
+    if minimum is not None:
+        message.minimum = whole("minimum", minimum, INT64_MIN, INT64_MAX)
+    if maximum is not None:
+        message.maximum = whole("maximum", maximum, INT64_MIN, INT64_MAX)
+    fill_expiry(message, ttl, sliding=sliding)
+    return Operation(INCR, message, (data,), len(data) + 16)
+
+
+def _read_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
+    if response.out_of_bounds:
+        raise _condition_failed(response, key, "the bound")
+    return response.value
+
+
+INCR = OperationKind("increment", Method(f"{SERVICE}/Increment", kv_pb2.IncrementResponse.FromString), True, _read_incr)
+
+
+# --- Append ---------------------------------------------------------------------------------------------------------
+
+
+def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> Operation[int]:
+    """Adds bytes to the end of a value, and returns its new length. An absent key is created, with `ttl`.
+
+    Raises: `ValueTooLarge` if the whole would be; `AmbiguousResult`.
+    """
+    data, content = encode_key(key), encode_value(value)
+    message = kv_pb2.AppendRequest(key=data, value=content)
+    fill_expiry(message, ttl, sliding=sliding)
+    return Operation(APPEND, message, (data,), len(data) + len(content))
+
+
+APPEND = OperationKind(
+    "append", Method(f"{SERVICE}/Append", kv_pb2.AppendResponse.FromString), True, lambda response, _: response.length
+)
+
+
+# --- TTL ------------------------------------------------------------------------------------------------------------
+
+
+def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[bool]:
+    """Gives a key another TTL, as `put` takes it; False if there is no such key. Version and revision stay. Raises: `AmbiguousResult`."""
+    data = encode_key(key)
+    message = kv_pb2.TouchRequest(key=data)
+    fill_expiry(message, ttl, sliding=sliding)
+    return Operation(TOUCH, message, (data,), len(data))
+
+
+def persist(key: str | bytes) -> Operation[bool]:
+    """Removes the TTL of a key; False if there is no such key. Raises: `AmbiguousResult`."""
+    return touch(key, math.inf)
+
+
+TOUCH = PERSIST = OperationKind(
+    "touch", Method(f"{SERVICE}/Touch", kv_pb2.TouchResponse.FromString), True, lambda response, _: response.found
+)
+
+
+def ttl(key: str | bytes) -> Operation[float | None]:
+    """Seconds until a key expires; `math.inf` if it does not, None if there is no such key. Renews no sliding TTL."""
+    data = encode_key(key)
+    return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
+
+
+def _read_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
+    return entry_of(response.entry).ttl if response.HasField("entry") else None
+
+
+TTL = OperationKind(
+    "time_to_live", Method(f"{SERVICE}/TimeToLive", kv_pb2.TimeToLiveResponse.FromString), False, _read_ttl
+)
+
+
+# --- Writes that return what they found -----------------------------------------------------------------------------
+
+
+def get_and_set(
+    key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
+) -> Operation[Entry | None]:
+    """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
+
+
+def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
+    """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_DELETE, delete(key))
+
+
+def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
+    """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
+    return _returning(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
+
+
+def _returning(kind: OperationKind, write: Operation[Any]) -> Operation[Entry | None]:
+    write.kind, write.message.return_previous = kind, True
+    return write
+
+
+def _read_previous(response: Any, _: bytes) -> Entry | None:
+    return entry_of(response.previous) if response.HasField("previous") else None
+
+
+GET_AND_SET, GET_AND_DELETE, GET_AND_TOUCH = (kind._replace(read=_read_previous) for kind in (PUT, DELETE, TOUCH))
+
+
+# --- Transaction ----------------------------------------------------------------------------------------------------
+
+
+@overload
+def txn(
+    conditions: Sequence[Condition] = (),
+    then: Sequence[Operation[Value]] = (),
+    otherwise: Sequence[Operation[Value]] = (),
+    *,
+    guard: Guard | None = None,
+) -> Operation[TxnResult[Value]]: ...
+@overload
+def txn(
+    conditions: Sequence[Condition] = (),
+    then: Sequence[Operation[Any]] = (),
+    otherwise: Sequence[Operation[Any]] = (),
+    *,
+    guard: Guard | None = None,
+) -> Operation[TxnResult]: ...
+def txn(
+    conditions: Sequence[Condition] = (),
+    then: Sequence[Operation[Any]] = (),
+    otherwise: Sequence[Operation[Any]] = (),
+    *,
+    guard: Guard | None = None,
+) -> Operation[TxnResult[Any]]:
+    """If all conditions hold runs `then`, else `otherwise`, atomically. All keys lie in one slot: give them a common `{tag}`.
+
+    Raises: `Fenced` if `guard` is outdated, and neither branch runs; `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
+    """
+    message = kv_pb2.TransactionRequest()
+    keys: dict[bytes, None] = {}
+    kinds: dict[str, list[OperationKind]] = {"then": [], "otherwise": []}
+    size = 0
+    for condition in items("conditions", conditions, Condition, "raftcache.when, as in [when.exists(key)],"):
+        fill_condition(message.conditions.add(), condition)
+        keys[condition.key] = None
+        size += len(condition.key) + (len(condition.operand) if isinstance(condition.operand, bytes) else 8)
+    for name, branch, operations in (("then", message.then, then), ("otherwise", message.otherwise, otherwise)):
+        for operation in items(name, operations, Operation, "raftcache.ops, as in [ops.get(key)],"):
+            if operation.kind.field == TXN.field:
+                raise InvalidRequest("a transaction stands inside a transaction")
+            fill_operation(branch.add(), operation)
+            kinds[name].append(operation.kind)
+            keys.update(dict.fromkeys(operation.keys))
+            size += operation.size
+    if not keys:
+        raise InvalidRequest("the transaction has neither conditions nor operations")
+    if guard is not None:
+        _fill_guard(message.guard, guard)
+    return Operation(TXN._replace(read=partial(_read_txn, kinds)), message, tuple(keys), size)
+
+
+def _read_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
+    results: list[OperationValue] = []
+    for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
+        name = item.WhichOneof("result")
+        if name == "error" or name is None:
+            raise error_of(item.error.reason, item.error.message, dict(item.error.metadata))
+        # Results inside a transaction have no headers: they share the transaction's.
+        inner = getattr(item, name)
+        inner.header.CopyFrom(response.header)
+        results.append(kind.read(inner, b""))
+    header = response.header
+    return TxnResult(response.succeeded, tuple(results), header.revision, header.shard)
+
+
+TXN = OperationKind(
+    "transaction", Method(f"{SERVICE}/Transaction", kv_pb2.TransactionResponse.FromString), True, partial(_read_txn, {})
+)
+"""Each transaction has a copy that knows its operations."""
+
+
+# --- What they share ------------------------------------------------------------------------------------------------
+
+
+def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
+    """Copies an operation into one of many; returns the copy, so that it can be stamped."""
+    copy = getattr(message, operation.kind.field)
+    copy.CopyFrom(operation.message)
+    return copy
+
+
+def entry_of(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
+    """A key as the answer tells it."""
+    left = message.ttl_ms / 1000 or math.inf
+    return Entry(
+        message.key,
+        message.value,
+        message.version,
+        message.mod_revision,
+        message.create_revision,
+        age,
+        left,
+        message.lease,
+    )
+
+
+def age_of(age_ms: int) -> float:
+    """The age that a header tells, in seconds; infinite where the replica does not know it."""
+    return math.inf if age_ms >= AGE_UNKNOWN_MS else age_ms / 1000
+
+
+# --- Other methods of the service -----------------------------------------------------------------------------------
+
+SCAN = Method(f"{SERVICE}/Scan", kv_pb2.ScanResponse.FromString)
+DELETE_RANGE = Method(f"{SERVICE}/DeleteRange", kv_pb2.DeleteRangeResponse.FromString)
+RANDOM_KEY = Method(f"{SERVICE}/RandomKey", kv_pb2.RandomKeyResponse.FromString)
+BATCH = Method(f"{SERVICE}/Batch", kv_pb2.BatchResponse.FromString)
+OPEN_SESSION = Method(f"{SERVICE}/OpenSession", kv_pb2.OpenSessionResponse.FromString)
+CLOSE_SESSION = Method(f"{SERVICE}/CloseSession", kv_pb2.CloseSessionResponse.FromString)
+SHARD_MAP = Method(f"{SERVICE}/ShardMap", shard_map_pb2.ShardMapResponse.FromString)
+PIPELINE = StreamMethod[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse](
+    f"{SERVICE}/Pipeline", kv_pb2.PipelineResponse.FromString
+)

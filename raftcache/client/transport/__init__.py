@@ -1,0 +1,1 @@
+"""The transports, which carry a client's calls and streams to the nodes."""

@@ -1,0 +1,190 @@
+"""The channels of `transport="grpcio"`: one to each endpoint, replaced when it has fallen silent or the TLS files have changed.
+
+grpcio does not say whether a call was sent. The one exception is a connection that could not be made, which it says in words; if
+they change, the outcome counts as unknown, which is the safe side (a test compares them with the installed library).
+
+Caveat: it says UNKNOWN, INTERNAL or CANCELLED as well when a connection breaks in the middle of a call.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Self
+
+import grpc
+
+from raftcache.client.flows.failure import CallFailure, failure_of_status, never_sent
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS, Tls
+from raftcache.client.transport.http2.tls import OfFiles, client_context
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.net.http2 import grpc_wire
+
+DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
+NEVER_CONNECTED: Final = "failed to connect to all addresses"
+"""How gRPC's core begins the details of a call that found no connection, and so was never sent."""
+SILENCE_NS: Final = int((PING_AFTER_SECONDS + PING_TIMEOUT_SECONDS) * NS_PER_SECOND)
+"""A channel is replaced when its calls have timed out for this long. grpcio's own pings miss calls that are short and rare."""
+
+OPTIONS: Final = (
+    # As the other transport does (`connection_state`), but only while there are calls: one setting times all pings.
+    ("grpc.keepalive_time_ms", int(PING_AFTER_SECONDS * 1000)),
+    ("grpc.keepalive_timeout_ms", int(PING_TIMEOUT_SECONDS * 1000)),
+    ("grpc.http2.ping_timeout_ms", int(PING_TIMEOUT_SECONDS * 1000)),
+    ("grpc.keepalive_permit_without_calls", 0),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Retries are ours: gRPC's own knows nothing of definite and indefinite.
+    ("grpc.enable_retries", 0),
+    # Answers are bounded by the limits of what was asked. A bound here could only turn an applied write into an error.
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.max_send_message_length", -1),
+    # Connections of this process and client alone: the global pool would hand a forked child its parent's.
+    ("grpc.use_local_subchannel_pool", 1),
+    # `http_proxy` is meant for the web. Nodes are asked directly.
+    ("grpc.enable_http_proxy", 0),
+)
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    """A grpcio channel in the pool, with its number of users and the time since which it has not answered."""
+
+    channel: Any
+    users: int = 0
+    """The number of calls and streams that are using the channel."""
+    unanswered_ns: int | None = None
+    """The start time of the first call that timed out since the last answer, or None if there was no such call."""
+
+
+class ChannelPool:
+    """The grpcio channels of one client, at most one current channel per endpoint and library. The pool is thread-safe.
+
+    It returns channels to its caller for closing, because closing a channel of grpc.aio must be awaited.
+    """
+
+    def __init__(self, tls: Tls | None) -> None:
+        self._tls = tls
+        self._files: OfFiles[grpc.ChannelCredentials] | None = None
+        self._clock = SystemClock()
+        self._lock = threading.RLock()
+        self._entries: dict[tuple[str, Any], _Entry] = {}
+        """By endpoint and library: `grpc` or `grpc.aio`."""
+        self._retired: list[_Entry] = []
+        """Replaced channels that are not closed yet."""
+        self.closed = False
+
+    def use(self, endpoint: str, library: Any = grpc) -> ChannelUse:
+        """Returns a context manager that reserves the channel to `endpoint` for one call or stream. The channel is
+        created on first use.
+
+        Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed`.
+        """
+        with self._lock:
+            if self.closed:
+                raise ClientClosed("the client is closed")
+            entry = self._entries.get((endpoint, library))
+            if entry is None:
+                entry = self._entries[endpoint, library] = _Entry(self._new_channel(endpoint, library))
+            entry.users += 1
+        return ChannelUse(self, entry, endpoint, self._clock.monotonic_ns())
+
+    def take_retired(self) -> list[Any]:
+        """Removes and returns the replaced channels that no call uses any more. The caller must close them."""
+        if not self._retired:
+            return []
+        with self._lock:
+            unused = [entry.channel for entry in self._retired if not entry.users]
+            self._retired = [entry for entry in self._retired if entry.users]
+        return unused
+
+    def close(self) -> list[Any]:
+        """Refuses further use, and returns all channels. The caller closes them."""
+        with self._lock:
+            self.closed = True
+            entries, self._retired, self._entries = [*self._retired, *self._entries.values()], [], {}
+        return [entry.channel for entry in entries]
+
+    def release(self, entry: _Entry, failure: CallFailure | None, began_ns: int) -> None:
+        """Ends a use of a channel that began at `began_ns`. `failure` is None if the call succeeded.
+
+        If the failure shows that the channel is dead, this channel and all idle ones are replaced. If the endpoint is
+        unreachable and the TLS files have changed, all channels are replaced.
+        """
+        with self._lock:
+            entry.users -= 1
+            if failure is None or not (failure.timed_out or failure.unreachable):
+                entry.unanswered_ns = None
+            elif failure.unreachable and self._files is not None and self._files.renew():
+                self._retire(list(self._entries))  # Channels keep their credentials for life.
+            elif self._is_dead(entry, failure, began_ns):
+                # A firewall that dropped one connection has dropped the idle ones as well.
+                self._retire([key for key, each in self._entries.items() if each is entry or not each.users])
+
+    def _is_dead(self, entry: _Entry, failure: CallFailure, began_ns: int) -> bool:
+        if entry not in self._entries.values():
+            return False
+        if not failure.timed_out:
+            return not failure.definite
+        if entry.unanswered_ns is None:
+            entry.unanswered_ns = began_ns
+        return self._clock.monotonic_ns() - entry.unanswered_ns >= SILENCE_NS
+
+    def _retire(self, keys: list[tuple[str, Any]]) -> None:
+        self._retired += [self._entries.pop(key) for key in keys]
+
+    def _new_channel(self, endpoint: str, library: Any) -> Any:
+        if self._tls is None:
+            return library.insecure_channel(endpoint, OPTIONS)
+        if self._files is None:
+            self._files = OfFiles(self._tls, credentials_of)
+        return library.secure_channel(endpoint, self._files.made, OPTIONS)
+
+
+class ChannelUse:
+    """A context manager that reserves a grpcio channel for one call or stream, and reports the outcome to the pool on
+    exit.
+    """
+
+    __slots__ = ("_began_ns", "_endpoint", "_entry", "_failure", "_pool", "channel")
+
+    def __init__(self, pool: ChannelPool, entry: _Entry, endpoint: str, began_ns: int) -> None:
+        self.channel = entry.channel
+        self._pool = pool
+        self._entry = entry
+        self._endpoint = endpoint
+        self._began_ns = began_ns
+        self._failure: CallFailure | None = None
+
+    def failed(self, call: Any) -> CallFailure:
+        """Translates the status of a failed grpcio call into a `CallFailure`, keeps that for the pool, and returns
+        it.
+        """
+        self._failure = failure_of(self._endpoint, call)
+        return self._failure
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._pool.release(self._entry, self._failure, self._began_ns)
+
+
+def credentials_of(tls: Tls) -> grpc.ChannelCredentials:
+    """gRPC's credentials from the files. Raises: `ConfigError`."""
+    client_context(tls)  # gRPC would go on with files that it cannot use, and fail at every connection
+    ca, cert, key = (Path(path).expanduser().read_bytes() if path else None for path in (tls.ca, tls.cert, tls.key))
+    return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
+
+
+def failure_of(endpoint: str, call: Any) -> CallFailure:
+    """What the status of a call means, which is also what it raises."""
+    code, message, trailers = call.code(), call.details() or "", call.trailing_metadata()
+    if code is grpc.StatusCode.UNAVAILABLE and message.startswith(NEVER_CONNECTED):
+        return never_sent(endpoint, message)
+    details = next((value for key, value in trailers or () if key == DETAILS_TRAILER), b"")
+    return failure_of_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")

@@ -1,0 +1,325 @@
+"""The asyncio transport of `transport="http2"`: it connects to endpoints, queues calls that have no connection, and
+enforces deadlines.
+
+    start ─► a connection with room ─► begin
+       └── none: waiting ─► dial ─► begin, or `never_sent`
+
+Rules of this file:
+- an endpoint is dialled when a call needs it, under the rules of `redial`;
+- a connection that falls silent closes the idle ones to all endpoints: a firewall that dropped one has dropped them all;
+- one connection carries as many calls as the node allows (1,000); more calls open more connections, up to `CONNECTIONS_MAX`, and then
+  wait;
+- one timer serves all deadlines: calls stand in buckets of a few milliseconds, and leave them when they are answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.client.flows.failure import closed, never_sent, overdue
+from raftcache.client.model.options import Tls
+from raftcache.client.transport.channels import FAREWELL_SECONDS
+from raftcache.client.transport.http2 import reconnect
+from raftcache.client.transport.http2.asyncio_connection import NodeConnection
+from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
+from raftcache.client.transport.http2.exchange import Exchange
+from raftcache.client.transport.http2.tls import OfFiles, client_context
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock, SystemClock
+from raftcache.net.dial import connected_socket
+from raftcache.net.tls_alerts import telling_why
+
+CONNECTIONS_MAX: Final = 4
+"""To one endpoint. The node takes 20,000 calls at a time by default, of all clients."""
+TURNS_TO_ABORT: Final = 3
+TICK_NS: Final = 8 * NS_PER_MS
+"""Resolution of deadlines: a call may end this much late."""
+
+
+class Deadlines:
+    """When calls are overdue."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
+        self._loop = loop
+        self._clock = clock
+        self._buckets: dict[int, set[Exchange]] = {}
+        """By tick. Invariant: while there are any, the timer is set for the first."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._first = 0
+
+    def add(self, call: Exchange) -> None:
+        """Watches a call, from now on."""
+        if call.seconds is None:
+            return
+        now_ns = self._clock.monotonic_ns()
+        call.tick = tick = int(now_ns + call.seconds * NS_PER_SECOND) // TICK_NS + 1
+        bucket = self._buckets.get(tick)
+        if bucket is not None:
+            bucket.add(call)
+            return
+        self._buckets[tick] = {call}
+        if self._timer is None or tick < self._first:
+            self._set(tick, now_ns)
+
+    def discard(self, call: Exchange) -> None:
+        """The call is over."""
+        bucket = self._buckets.get(call.tick)
+        if bucket is not None:
+            bucket.discard(call)
+
+    def stop(self) -> None:
+        """Watches nothing any more."""
+        self._buckets.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _set(self, tick: int, now_ns: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._first = tick
+        self._timer = self._loop.call_later(max(tick * TICK_NS - now_ns, 0) / NS_PER_SECOND, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        now_ns = self._clock.monotonic_ns()
+        for tick in sorted(tick for tick in self._buckets if tick * TICK_NS <= now_ns):
+            for call in self._buckets.pop(tick):
+                if not call.over:
+                    _expire(call)
+        if self._buckets and self._timer is None:
+            self._set(min(self._buckets), now_ns)
+
+
+def _expire(call: Exchange) -> None:
+    # On a connection counts as sent, even if it still waits to be written: it will be, followed by its reset, and the node may be
+    # faster than that.
+    call.give_up(overdue(call.endpoint, sent=call.connection is not None))
+
+
+class Channel:
+    """All connections to one endpoint."""
+
+    def __init__(
+        self,
+        endpoint: str,
+        loop: asyncio.AbstractEventLoop,
+        clock: Clock,
+        deadlines: Deadlines,
+        tls: OfFiles[ssl.SSLContext] | None,
+        on_silent: Callable[[], None],
+    ) -> None:
+        """Creates the channel without connecting. `on_silent` is called when one of its connections fails to answer a
+        PING.
+        """
+        self._report_silence = on_silent
+        self.authority = endpoint
+        self.scheme = "http" if tls is None else "https"
+        self.loop = loop
+        self.clock = clock
+        self.deadlines = deadlines
+        host, _, port = endpoint.rpartition(":")
+        # Nodes announce their addresses, and may be wrong: an invalid port fails when it is dialled.
+        self._host, self._port = host.removeprefix("[").removesuffix("]"), port
+        self._tls = tls
+        self._connections: list[NodeConnection] = []
+        """Those that take calls, perhaps once another call has ended."""
+        self._open: set[NodeConnection] = set()
+        """Those, and others that are still being set up or only finish their calls."""
+        self._waiting: deque[Exchange] = deque()
+        """Calls for which no connection has room; some may be over."""
+        self._dialling: asyncio.Task[None] | None = None
+        self._history = reconnect.DialHistory()
+        self._head_start: asyncio.TimerHandle | None = None
+        """Runs while the first connection is being made."""
+
+    def start(self, call: Exchange) -> None:
+        """Sends a call, now or when there is a connection for it."""
+        if call.seconds is not None and call.seconds <= 0:
+            call.fail(overdue(call.endpoint, sent=False))
+            return
+        while self._waiting and self._waiting[0].over:
+            self._waiting.popleft()
+        if not self._waiting:
+            for connection in self._connections:
+                if connection.http2.room > 0:
+                    self.deadlines.add(call)
+                    connection.begin(call)
+                    return
+        if not self._connections and self._dialling is None and not self._history.may_dial(self.clock.monotonic_ns()):
+            call.fail(never_sent(call.endpoint, self._history.why))
+            return
+        if self._history.unresponsive and call.hurried and not self._connections:
+            call.fail(never_sent(call.endpoint, reconnect.UNRESPONSIVE))
+            self._dial()
+            return
+        self.deadlines.add(call)
+        self._waiting.append(call)
+        self._dial()
+
+    def close_idle(self) -> None:
+        """Closes the connections that have no calls on them."""
+        for connection in [each for each in self._connections if not each.http2.streams]:
+            connection.leave()
+
+    async def close(self) -> None:
+        """Ends everything."""
+        if self._dialling is not None:
+            self._dialling.cancel()
+        self._fail_waiting(None)
+        connections = list(self._open)
+        for connection in connections:
+            connection.leave()
+        if connections:
+            await asyncio.wait([connection.gone for connection in connections], timeout=FAREWELL_SECONDS)
+        for connection in connections:
+            connection.abort()
+        if self._dialling is not None:
+            await asyncio.wait([self._dialling])
+        # A transport that is aborted, or cut off in its handshake, closes its socket in one of the next turns.
+        for _ in range(TURNS_TO_ABORT):
+            await asyncio.sleep(0)
+
+    # --- Called by connections ----------------------------------------------------------------------------------------
+
+    def on_open(self, connection: NodeConnection) -> None:
+        """A connection is open, and not yet ready for calls."""
+        self._open.add(connection)
+
+    def on_room(self, connection: NodeConnection) -> None:
+        """Something arrived on a connection, perhaps the end of a call."""
+        waiting = self._waiting
+        while waiting and connection.http2.room > 0 and connection in self._connections:
+            call = waiting.popleft()
+            if not call.over:
+                connection.begin(call)
+
+    def on_leaving(self, connection: NodeConnection) -> None:
+        """A connection takes no more calls."""
+        if connection in self._connections:
+            self._connections.remove(connection)
+            if self._waiting:
+                self._dial()
+
+    def on_silent(self, connection: NodeConnection) -> None:
+        """Marks the endpoint as unresponsive because `connection` has not answered a PING, and stops using that
+        connection.
+        """
+        self._history.unresponsive = True
+        self.on_leaving(connection)
+        self._report_silence()
+
+    def on_gone(self, connection: NodeConnection) -> None:
+        """A connection is closed."""
+        self.on_leaving(connection)
+        self._open.discard(connection)
+
+    # --- Dialling -----------------------------------------------------------------------------------------------------
+
+    def _dial(self) -> None:
+        if self._dialling is None and len(self._connections) < CONNECTIONS_MAX:
+            # Not in a TaskGroup: no coroutine lives as long as the channel does. It is named, held here, and ends in time.
+            self._dialling = self.loop.create_task(self._connect(), name=f"raftcache-dial {self.authority}")
+            if not self._connections:
+                self._head_start = self.loop.call_later(reconnect.HEAD_START_SECONDS, self._on_head_start_over)
+
+    def _on_head_start_over(self) -> None:
+        if not self._connections:
+            self._history.unresponsive = True
+            self._fail_waiting(reconnect.UNRESPONSIVE, hurried_only=True)
+
+    async def _connect(self) -> None:
+        connection: NodeConnection | None = None
+        try:
+            async with asyncio.timeout(reconnect.CONNECT_SECONDS):
+                connected = await connected_socket(
+                    self.loop, self._host, int(self._port), failed_before=self._history.failures
+                )
+                if self._tls is not None:
+                    self._tls.renew()
+                with telling_why(connected):
+                    _, connection = await self.loop.create_connection(
+                        lambda: NodeConnection(self),
+                        sock=connected,
+                        ssl=None if self._tls is None else self._tls.made,
+                        server_hostname=None if self._tls is None else self._host,
+                    )
+                await connection.hello
+        except (OSError, ValueError, OverflowError) as error:
+            # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s; the others are about addresses that
+            # are none.
+            why = reconnect.why_not_dialled(error, connected=connection is not None)
+            self._on_failed(why, timed_out=isinstance(error, TimeoutError))
+            return
+        finally:
+            self._dialling = None
+            if self._head_start is not None:
+                self._head_start.cancel()
+            if connection is not None and (not connection.hello.done() or connection.hello.exception() is not None):
+                connection.abort()
+        if connection.gone.done() or connection.http2.leaving:
+            self._on_failed("it said goodbye at once")
+            return
+        self._history.on_connected()
+        self._connections.append(connection)
+        self.on_room(connection)
+        if self._waiting:
+            self._dial()
+
+    def _on_failed(self, why: str, *, timed_out: bool = False) -> None:
+        self._history.on_failed(why, self.clock.monotonic_ns(), timed_out=timed_out)
+        # Where there are connections, they will have room.
+        if not self._connections:
+            self._fail_waiting(why)
+
+    def _fail_waiting(self, why: str | None, *, hurried_only: bool = False) -> None:
+        waiting, self._waiting = self._waiting, deque()
+        for call in waiting:
+            if hurried_only and not call.hurried:
+                self._waiting.append(call)
+            elif not call.over:
+                call.fail(closed(sent=False) if why is None else never_sent(call.endpoint, why))
+
+
+class Http2Channels:
+    """All channels of one client on one loop. Is a `Channels`."""
+
+    def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._clock = SystemClock()
+        self._tls = None if tls is None else OfFiles(tls, client_context)
+        self._channels: dict[str, Channel] = {}
+        self._deadlines = Deadlines(loop, self._clock)
+        self._closed = False
+
+    def start(self, call: Exchange) -> None:
+        channel = self._channels.get(call.endpoint)
+        if channel is None:
+            if self._closed:
+                call.fail(closed(sent=False))
+                return
+            channel = self._channels[call.endpoint] = Channel(
+                call.endpoint, self._loop, self._clock, self._deadlines, self._tls, self._close_idle
+            )
+        channel.start(call)
+
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> Http2ByteStream:
+        stream = Http2ByteStream(endpoint, path, cluster)
+        self.start(stream)
+        return stream
+
+    async def close(self) -> None:
+        self._closed = True
+        channels = list(self._channels.values())
+        self._channels.clear()
+        async with asyncio.TaskGroup() as group:
+            for channel in channels:
+                group.create_task(channel.close(), name=f"raftcache-close {channel.authority}")
+        self._deadlines.stop()
+
+    def _close_idle(self) -> None:
+        for channel in self._channels.values():
+            channel.close_idle()

@@ -1,0 +1,189 @@
+"""One client connection on an event loop. It passes bytes between asyncio's transport and `ConnectionState`.
+
+Rules of this file:
+- calls of one turn of the loop leave in one write, or in one for each `PIECES_MAX` of them;
+- one timer serves the checks for silence and the keepalive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import TYPE_CHECKING, Final
+
+from raftcache.client.model.options import PING_AFTER_SECONDS
+from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.client.transport.http2.exchange import Exchange
+from raftcache.client.transport.http2.tls import reason_of
+from raftcache.clock import NS_PER_SECOND
+
+if TYPE_CHECKING:
+    from raftcache.client.transport.http2.asyncio_channel import Channel
+
+KEEPALIVE_SECONDS: Final = 20.0
+"""An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
+CHECK_DELAY_SECONDS: Final = 0.01
+"""The delay between the timer and the check for silence. The event loop reads its sockets meanwhile, because the answer
+to a PING may be waiting there if the loop was blocked."""
+WRITE_BUFFER_BYTES: Final = 256 << 10
+"""Bytes that asyncio's transport may hold before it pushes back: some ms of a gigabit link."""
+PIECES_MAX: Final = 32
+"""Maximum calls in one write. With more, client and node take turns, one idle while the other works through hundreds of calls: at 64
+outstanding reads that cost more than a third of the throughput."""
+
+
+class NodeConnection(ConnectionState, asyncio.Protocol):
+    """One connection; made by its channel."""
+
+    def __init__(self, channel: Channel) -> None:
+        super().__init__(channel.scheme, channel.authority, channel.clock)
+        self.channel = channel
+        self._loop = channel.loop
+        self.hello: asyncio.Future[None] = channel.loop.create_future()
+        """Done when the node's first SETTINGS have arrived; `OSError` if the other end speaks something else, or hangs up."""
+        self.gone: asyncio.Future[None] = channel.loop.create_future()
+        self._transport: asyncio.Transport | None = None
+        self._flushing = False
+        """A flush is scheduled."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._idle = True
+        """The timer is set for the keepalive, which is too late to notice that a call gets no answer."""
+
+    # --- Calls --------------------------------------------------------------------------------------------------------
+
+    def begin(self, call: Exchange) -> None:
+        """Sends a call. There must be room for it."""
+        self.open(call)
+        if self._idle:
+            self._set_timer(PING_AFTER_SECONDS, idle=False)
+        if self.http2.leaving:
+            self.channel.on_leaving(self)
+        if not self._flushing:
+            self._flushing = True
+            self._loop.call_soon(self.flush)
+        elif len(self.http2.sender.out) >= PIECES_MAX:
+            self._write()
+
+    def touch(self) -> None:
+        """Schedules one write for all that is queued in this iteration of the event loop."""
+        if not self._flushing:
+            self._flushing = True
+            self._loop.call_soon(self.flush)
+
+    def forget(self, call: Exchange) -> None:
+        ConnectionState.forget(self, call)
+        self.channel.deadlines.discard(call)
+
+    def abandon(self, call: Exchange) -> None:
+        super().abandon(call)
+        self.channel.on_room(self)
+
+    # --- The transport ------------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
+        self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
+        tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+        # RFC 9113 §3.3: with TLS, both sides have agreed on h2.
+        if tls is not None and tls.selected_alpn_protocol() != "h2":
+            self.ended = "the other end does not speak HTTP/2 over TLS"
+            self.abort()
+            return
+        self.channel.on_open(self)
+        transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
+        self._set_timer(KEEPALIVE_SECONDS, idle=True)
+        self.flush()
+
+    def data_received(self, data: bytes) -> None:
+        if self.ended:
+            return
+        self.receive(data)
+        if not self.hello.done() and self.http2.settled:
+            self.hello.set_result(None)
+        self.channel.on_room(self)
+        if self.http2.sender.out or self.http2.sender.unsent or self.http2.leaving:
+            self.flush()
+
+    def pause_writing(self) -> None:
+        self.http2.sender.set_writable(False)
+
+    def resume_writing(self) -> None:
+        self.http2.sender.set_writable(True)
+        self.flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        if self._timer is not None:
+            self._timer.cancel()
+        self.end((reason_of(exc) if exc is not None else "") or "the connection was closed")
+        if not self.hello.done():
+            self.hello.set_exception(ConnectionError(self.ended))
+            self.hello.exception()  # read, whether or not anybody waits
+        self.gone.set_result(None)
+        self.channel.on_gone(self)
+
+    def flush(self) -> None:
+        """Writes what there is, as one piece."""
+        self._flushing = False
+        self._write()
+
+    def _write(self) -> None:
+        transport = self._transport
+        if transport is None or not self._is_usable():
+            return
+        while data := self.data_to_send():
+            transport.write(data)
+        if self.ended or (self.http2.leaving and not self.http2.streams):
+            self._hang_up(transport)
+
+    def _is_usable(self) -> bool:
+        # A transport that is closing drops what is written to it: such calls were never sent.
+        return self._transport is not None and not self._transport.is_closing()
+
+    def leave(self) -> None:
+        """Closes the connection with a GOAWAY; calls on it are lost."""
+        self.end("the client was closed")
+        self.flush()
+
+    def _hang_up(self, transport: asyncio.Transport) -> None:
+        if self.channel.scheme == "http" and not self.silent:
+            transport.close()
+        else:
+            # After `close`, asyncio waits until its buffer is written and, with TLS, for the other end's close_notify. It cannot be
+            # made to stop.
+            transport.abort()
+
+    def abort(self) -> None:
+        """Cuts the connection off."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _on_leaving(self) -> None:
+        self.channel.on_leaving(self)
+
+    # --- Silence ------------------------------------------------------------------------------------------------------
+
+    def _on_silent(self) -> None:
+        self.channel.on_silent(self)
+        self.touch()
+
+    def _set_timer(self, seconds: float, *, idle: bool) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._idle = idle
+        self._timer = self._loop.call_later(seconds, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check)
+
+    def _check(self) -> None:
+        now_ns = self._clock.monotonic_ns()
+        until_keepalive = KEEPALIVE_SECONDS - (now_ns - self.heard_ns) / NS_PER_SECOND
+        if until_keepalive <= 0:
+            self.ping(now_ns)
+        seconds = self.check_silence(now_ns)
+        if seconds is None:
+            self._set_timer(max(until_keepalive, PING_AFTER_SECONDS), idle=True)
+        else:
+            # An answer may arrive meanwhile, and the next PING be due before this one would have been overdue.
+            self._set_timer(min(seconds, PING_AFTER_SECONDS), idle=False)

@@ -1,0 +1,245 @@
+"""One connection to a node without an event loop: a non-blocking socket, and `ConnectionState`.
+
+Rules of this file:
+- a connection is used by one thread at a time; `blocking_pool` sees to that. Only `interrupt` may be called by any thread;
+- a thread blocks only in `wait_for`, which is `poll`. gevent replaces `poll`, so a greenlet blocks nobody else;
+- a connection belongs to the process that made it. In a forked child it fails without touching the socket.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, by_turns
+
+if TYPE_CHECKING:
+    import ssl
+
+READ_BYTES: Final = 64 << 10
+"""Bytes of one read: more than a TLS record, so that OpenSSL keeps nothing back that `poll` cannot see."""
+
+
+class BlockingConnection(ConnectionState):
+    """One HTTP/2 connection to a node, used without an event loop.
+
+    `on_silent(connection)` is called when the node fails to answer a PING in time.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        connected: socket.socket,
+        clock: Clock,
+        on_silent: Callable[[BlockingConnection], None],
+        *,
+        tls: bool,
+    ) -> None:
+        super().__init__("https" if tls else "http", endpoint, clock)
+        self.socket = connected
+        self.closed = False
+        self.polled = False
+        """A background thread waits for the socket. `close` then leaves the descriptor to it, because the number may be reused."""
+        self.unsent: bytes | memoryview = b""
+        """Bytes that the socket did not take yet."""
+        self._report_silence = on_silent
+        self._process_id = os.getpid()
+        self._interrupted = ""
+        self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
+        if tls:
+            import ssl
+
+            self._would_block += (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+    def write(self) -> None:
+        """Writes as much as the socket takes without blocking."""
+        try:
+            while self._is_usable() and (data := self.unsent or self.data_to_send()):
+                self.unsent = data
+                sent = self.socket.send(data)
+                self.unsent = b"" if sent == len(data) else memoryview(data)[sent:]
+                if not sent:  # gevent's TLS sockets do not raise when they would block
+                    return
+        except self._would_block:
+            pass
+        except OSError as error:
+            # The node's last answers, or its TLS alert, may have arrived before the reset.
+            while self.read():
+                pass
+            self._fail(error)
+
+    def read(self) -> bool:
+        """Reads once from the socket without blocking, and processes the bytes. Returns whether bytes arrived and the
+        connection is still open.
+        """
+        if not self._is_usable():
+            self.close("the connection belongs to the parent process")
+            return False
+        try:
+            data = self.socket.recv(READ_BYTES)
+        except self._would_block:
+            return False
+        except OSError as error:
+            self._fail(error)
+            return False
+        if not data:
+            self.close("the connection was closed")
+            return False
+        self.receive(data)
+        if self.ended:
+            self.close(self.ended)
+        return not self.closed
+
+    def close(self, why: str) -> None:
+        """Closes the socket. Calls on the connection fail with the reason `why`. May be called again."""
+        if not self.closed:
+            self.interrupt(why)
+            self.closed = True
+            self.end(self._interrupted)
+        if not self.polled:
+            self.socket.close()
+
+    def interrupt(self, why: str) -> None:
+        """Shuts the socket down, so that the thread that uses the connection wakes up and closes it. Safe with threads."""
+        self._interrupted = self._interrupted or why
+        if self._is_usable():
+            with suppress(OSError):
+                # Not the method of a TLS socket: that would let a concurrent write go out unencrypted.
+                socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+
+    def _fail(self, error: OSError) -> None:
+        from raftcache.client.transport.http2.tls import reason_of
+
+        self.close(reason_of(error) or "the connection was closed")
+
+    def _is_usable(self) -> bool:
+        return not self.closed and self._process_id == os.getpid()
+
+    def _on_silent(self) -> None:
+        self._report_silence(self)
+
+
+def wait_for(readable: Sequence[socket.socket], writable: Sequence[socket.socket], seconds: float) -> list[int]:
+    """Blocks for at most `seconds` until a socket is ready or has failed. Returns the file descriptors of all such
+    sockets.
+    """
+    seconds = max(seconds, 0.0)
+    if not hasattr(select, "poll"):  # Windows and eventlet have none
+        ready = select.select(readable, writable, writable, seconds)
+        return list({each.fileno() for sockets in ready for each in sockets})
+    poll = select.poll()
+    for each in readable:
+        poll.register(each, select.POLLIN)
+    for each in writable:
+        poll.register(each, select.POLLOUT | (select.POLLIN if each in readable else 0))
+    return [descriptor for descriptor, _ in poll.poll(seconds * 1000)]
+
+
+# --- Connecting -------------------------------------------------------------------------------------------------------
+
+
+def connected_socket(
+    endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
+) -> socket.socket:
+    """Connects to `endpoint` (`host:port`), does the TLS handshake if `tls` is given, and returns a non-blocking
+    socket.
+
+    If the host has several addresses, they are tried concurrently with staggered starts. `failed_before` is the number
+    of earlier failed attempts; it rotates the addresses, so that each retry begins with another one. `seconds_left()`
+    returns the time until the deadline.
+
+    Raises: `OSError` if connecting fails or times out; `ValueError` or `OverflowError` if `endpoint` is malformed.
+    """
+    host, _, port = endpoint.rpartition(":")
+    host = host.removeprefix("[").removesuffix("]")
+    # For a name that is given as text, Python imports the tables of international names.
+    addresses = deque(
+        by_turns(socket.getaddrinfo(host.encode() if host.isascii() else host, int(port), type=socket.SOCK_STREAM))
+    )
+    addresses.rotate(-failed_before)
+    connected = _first_to_connect(deque((each[0], each[4]) for each in addresses), seconds_left)
+    try:
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            connected.settimeout(seconds_left())
+            connected = tls.wrap_socket(connected, server_hostname=host)
+            connected.setblocking(False)
+            # RFC 9113 §3.3: with TLS, both sides have agreed on h2.
+            if connected.selected_alpn_protocol() != "h2":
+                raise ConnectionError("the other end does not speak HTTP/2 over TLS")
+    except BaseException:
+        connected.close()
+        raise
+    return connected
+
+
+def await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
+    """Sends the client's preface and waits for the node's first SETTINGS. Raises: `OSError`."""
+    connection.write()
+    while not (connection.http2.settled or connection.closed):
+        wait_for([connection.socket], (), seconds_left())
+        connection.read()
+    if connection.closed:
+        raise ConnectionError(connection.ended)
+
+
+def countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
+    """Returns a function that gives the seconds left until the monotonic time `until_ns`, and raises `TimeoutError`
+    after it.
+    """
+
+    def seconds_left() -> float:
+        seconds = (until_ns - clock.monotonic_ns()) / NS_PER_SECOND
+        if seconds <= 0:
+            raise TimeoutError
+        return seconds
+
+    return seconds_left
+
+
+def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable[[], float]) -> socket.socket:
+    """Returns a socket that is connected to whichever address answers first (RFC 8305).
+
+    `waiting` holds `(address family, address)` pairs, and is consumed. Raises: `OSError` if all fail or the time is up.
+    """
+    running: dict[int, socket.socket] = {}
+    errors: list[OSError] = []
+    try:
+        while waiting or running:
+            if waiting:
+                try:
+                    started = _start_connecting(*waiting.popleft())
+                except OSError as error:
+                    errors.append(error)
+                    continue
+                running[started.fileno()] = started
+            seconds = min(seconds_left(), ATTEMPT_DELAY_SECONDS) if waiting else seconds_left()
+            for descriptor in wait_for((), list(running.values()), seconds):
+                done = running.pop(descriptor)
+                code = done.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if not code:
+                    return done
+                done.close()
+                errors.append(OSError(code, os.strerror(code)))
+    finally:
+        for loser in running.values():
+            loser.close()
+    raise errors[0] if len({error.errno for error in errors}) == 1 else OSError("; ".join(map(str, errors)))
+
+
+def _start_connecting(family: int, address: object) -> socket.socket:
+    started = socket.socket(family, socket.SOCK_STREAM)
+    started.setblocking(False)
+    code = started.connect_ex(address)  # type: ignore[arg-type] # as `getaddrinfo` gave it
+    if code not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
+        started.close()
+        raise OSError(code, os.strerror(code))
+    return started

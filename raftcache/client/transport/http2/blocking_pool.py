@@ -1,0 +1,376 @@
+"""The connections of `Client` to one endpoint.
+
+    idle ──lend──► lent       one caller writes and reads the socket in its own thread, without a lock
+      └──submit──► shared     many calls and streams; a background thread serves the socket until the last one has ended
+
+A call normally borrows an idle connection. It shares one if `LENT_MAX` are lent or none is idle, and a stream always does. So the pool
+is bounded, and yet no call waits behind calls that take long, such as those of threads that wait for a lock.
+
+Rules of this file:
+- `Pool.lock` guards the pool and its shared connections, and nobody waits for the network while holding it;
+- connections are made by background threads, under the rules of `redial`. A call whose timeout is shorter than a handshake fails, and
+  the next one finds the connection;
+- a connection that falls silent discredits the idle ones to all endpoints: a firewall that dropped one has dropped them all.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftcache.client.flows.failure import closed, never_sent
+from raftcache.client.model.options import PING_AFTER_SECONDS
+from raftcache.client.transport.http2 import reconnect
+from raftcache.client.transport.http2.blocking_connection import (
+    BlockingConnection,
+    await_settings,
+    connected_socket,
+    countdown,
+    wait_for,
+)
+from raftcache.client.transport.http2.exchange import Exchange
+from raftcache.clock import NS_PER_SECOND, Clock
+
+if TYPE_CHECKING:
+    import ssl
+
+    from raftcache.client.transport.http2.tls import OfFiles
+
+LENT_MAX: Final = 4
+"""Connections that callers read themselves at one time. More calls than that are cheaper on one connection, where one read brings many
+answers."""
+CONNECTIONS_MAX: Final = LENT_MAX + 4
+"""Connections to one endpoint that take calls. Each shared one carries up to 1,000 calls; further calls wait."""
+IDLE_SECONDS_MAX: Final = 60.0
+"""An idle connection is not used again after this time. It answers no PING, so the node closes it 20 s later."""
+_CLIENT_CLOSED: Final = "the client was closed"
+
+
+@dataclass(slots=True)
+class PoolContext:
+    """The state that all connection pools of one client share."""
+
+    clock: Clock
+    tls: OfFiles[ssl.SSLContext] | None
+    silence_ns: int = 0
+    """When a connection last turned out to be silent. Idle connections that have heard nothing since then are not used again."""
+    closed: bool = False
+
+
+class Pool:
+    """A thread-safe pool of connections to one endpoint."""
+
+    def __init__(self, endpoint: str, context: PoolContext) -> None:
+        self._endpoint = endpoint
+        self._context = context
+        self._clock = context.clock
+        # Re-entrant, because a signal handler or a finalizer may use the client while its thread holds the lock.
+        self.lock = threading.RLock()
+        self._idle: list[BlockingConnection] = []
+        """The connections without calls, with the most recently used one last."""
+        self._lent: set[BlockingConnection] = set()
+        self._shared: dict[BlockingConnection, socket.socket] = {}
+        """The connections that several callers share. Each maps to a socket that wakes its thread when a byte is
+        written to it."""
+        self._woken: set[BlockingConnection] = set()
+        """The shared connections whose threads have been woken, and have not run since."""
+        self._waiting: deque[Exchange] = deque()
+        """Calls for which no connection has room; some may be over."""
+        self._history = reconnect.DialHistory()
+        self._dialling_ns: int | None = None
+        """When the current attempt to connect began; None if there is none."""
+
+    # --- Lent connections ---------------------------------------------------------------------------------------------
+
+    def lend(self) -> BlockingConnection | None:
+        """Lends an idle connection to the calling thread, which must return it with `give_back`.
+
+        Returns None if no connection is idle or too many are lent. The caller then uses `submit`.
+        """
+        while True:
+            with self.lock:
+                if not self._idle or len(self._lent) >= LENT_MAX:
+                    return None
+                connection = self._idle.pop()
+                self._lent.add(connection)
+            usable = False
+            try:
+                usable = self._is_usable(connection)
+            finally:
+                if not usable:
+                    connection.close("the connection was closed")
+                    self.give_back(connection)
+            if usable:
+                return connection
+
+    def give_back(self, connection: BlockingConnection) -> None:
+        """Takes back a lent connection, which has no calls on it and may be closed."""
+        with self.lock:
+            self._lent.discard(connection)
+            self._keep(connection)
+
+    # --- Shared connections -------------------------------------------------------------------------------------------
+
+    def submit(self, call: Exchange) -> None:
+        """Sends a call or opens a stream on a connection that is shared with other callers, as soon as one has a free
+        HTTP/2 stream.
+
+        Until then its caller must call `check_waiting` now and then. Timeouts are the caller's to enforce.
+        """
+        with self.lock:
+            self._waiting.append(call)
+            self._dispatch()
+            if call.seconds is not None and not self._idle and len(self._lent) < LENT_MAX:
+                self._maybe_dial()  # The next call can borrow this connection.
+
+    def check_waiting(self) -> None:
+        """Fails the calls that have waited too long for a connection."""
+        with self.lock:
+            self._dispatch()
+
+    def change(self, call: Exchange, change: Callable[[], None]) -> None:
+        """Calls `change`, which modifies the submitted `call`, under the pool's lock. Any HTTP/2 frames that it queues
+        are then sent.
+        """
+        with self.lock:
+            connection = call.connection
+            if isinstance(connection, BlockingConnection) and connection in self._shared:
+                self._on_shared(connection, change)
+            else:
+                change()
+
+    def disconnect(self) -> None:
+        """Closes all connections. Calls in flight and calls that wait for a connection fail."""
+        with self.lock:
+            while self._idle:
+                self._idle.pop().close(_CLIENT_CLOSED)
+            for connection in (*self._lent, *self._shared):
+                connection.interrupt(_CLIENT_CLOSED)
+            self._fail_waiting(None)
+
+    def _dispatch(self) -> None:
+        """Starts waiting calls on connections that have a free stream. For the rest it connects, or fails them if the
+        endpoint is unreachable.
+        """
+        if self._context.closed:
+            self._fail_waiting(None)
+        waiting = self._waiting
+        while waiting:
+            if waiting[0].over:
+                waiting.popleft()
+                continue
+            connection = next((each for each in self._shared if each.http2.room > 0), None) or self._share_idle()
+            if connection is None:
+                break
+            self._on_shared(connection, lambda: connection.open(waiting.popleft()))  # noqa: B023 - called at once
+        if not self._waiting:
+            return
+        self._maybe_dial()
+        if self._taking_calls():
+            return  # One of them will have room.
+        if self._dialling_ns is None:
+            self._fail_waiting(self._history.why)
+        elif self._history.unresponsive:
+            self._fail_waiting(reconnect.UNRESPONSIVE, hurried_only=True)
+
+    def _on_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
+        """Calls `change`, which modifies a shared connection, and wakes the connection's thread to send the queued
+        frames.
+
+        The calls of many threads thus leave in one write. If `change` raises, the connection is closed.
+        """
+        try:
+            change()
+        except BaseException:
+            # A signal handler has raised, perhaps in the middle of a frame.
+            connection.close("a thread was interrupted while it used the connection")
+            raise
+        finally:
+            sender = connection.http2.sender
+            if connection not in self._woken and (sender.out or sender.unsent or not connection.http2.streams):
+                with suppress(OSError):  # The socket is full of such bytes.
+                    self._shared[connection].send(b"\0")
+                self._woken.add(connection)
+
+    def _share_idle(self) -> BlockingConnection | None:
+        """Turns an idle connection into a shared one, starts its I/O thread, and returns it.
+
+        Returns None if no idle connection is usable, or the process is out of threads or file descriptors.
+        """
+        while self._idle:
+            connection = self._idle.pop()
+            if not self._is_usable(connection):
+                connection.close("the connection was closed")
+                continue
+            try:
+                woken, wake = socket.socketpair()
+            except OSError:  # The process has no descriptor left. The calls try again.
+                self._idle.append(connection)
+                return None
+            woken.setblocking(False)
+            wake.setblocking(False)
+            self._shared[connection] = wake
+            if self._start_thread(lambda: self._serve(connection, woken)):  # noqa: B023 - the loop ends here
+                return connection
+            self._unshare(connection, woken)
+            self._idle.append(connection)
+            return None
+        return None
+
+    def _serve(self, connection: BlockingConnection, woken: socket.socket) -> None:
+        """Reads and writes a shared connection in a background thread, until it has no calls left. A byte on `woken`
+        wakes the thread.
+        """
+        try:
+            while True:
+                with self.lock:
+                    connection.polled = False
+                    connection.read()
+                    seconds = connection.check_silence(self._clock.monotonic_ns())
+                    if self._waiting:
+                        self._dispatch()
+                    connection.write()
+                    self._woken.discard(connection)
+                    # While no connection can be lent, the next call will soon need this one.
+                    wanted = len(self._lent) >= LENT_MAX and connection.http2.room > 0
+                    if not (connection.http2.streams or wanted):
+                        self._unshare(connection, woken)
+                        self._keep(connection)
+                        return
+                    writable = [connection.socket] if connection.unsent else []
+                    connection.polled = True
+                seconds = PING_AFTER_SECONDS if seconds is None else min(seconds, PING_AFTER_SECONDS)
+                if woken.fileno() in wait_for([connection.socket, woken], writable, seconds):
+                    with suppress(BlockingIOError):  # A greenlet in a forked child has read it.
+                        woken.recv(4096)
+        except BaseException:
+            with self.lock:
+                connection.polled = False
+                connection.close("the thread that reads the connection has ended")
+                self._unshare(connection, woken)
+            raise
+
+    def _unshare(self, connection: BlockingConnection, woken: socket.socket) -> None:
+        woken.close()
+        self._woken.discard(connection)
+        if (wake := self._shared.pop(connection, None)) is not None:
+            wake.close()
+
+    # --- Idle connections ---------------------------------------------------------------------------------------------
+
+    def _keep(self, connection: BlockingConnection) -> None:
+        """Returns a connection without calls to the idle list, or closes it if it cannot be used again."""
+        if self._context.closed or not connection.http2.room:
+            connection.close(_CLIENT_CLOSED)
+        else:
+            if connection.waiting_ns is not None:
+                # Its last call got no answer. The next user finds out from this PING whether the connection is dead.
+                connection.ping(self._clock.monotonic_ns())
+                connection.write()
+            self._idle.append(connection)
+        if self._waiting:
+            self._dispatch()
+
+    def _is_usable(self, connection: BlockingConnection) -> bool:
+        """Returns whether an idle connection can take calls. It first reads what has arrived, because the node may have
+        closed it.
+        """
+        now_ns = self._clock.monotonic_ns()
+        if connection.heard_ns < max(self._context.silence_ns, now_ns - IDLE_SECONDS_MAX * NS_PER_SECOND):
+            return False
+        while connection.read():
+            pass
+        connection.check_silence(now_ns)
+        return connection.http2.room > 0
+
+    def _on_silent(self, connection: BlockingConnection) -> None:
+        self._context.silence_ns = self._clock.monotonic_ns()
+        self._history.unresponsive = True
+
+    def _taking_calls(self) -> int:
+        """Returns the number of connections that are neither closed nor shutting down, including busy ones."""
+        return sum(not (each.http2.leaving or each.closed) for each in (*self._idle, *self._lent, *self._shared))
+
+    # --- Connecting ---------------------------------------------------------------------------------------------------
+
+    def _maybe_dial(self) -> None:
+        """Starts a thread that connects to the endpoint, unless one is running, the pool is full, or the backoff has
+        not ended.
+        """
+        history, now_ns = self._history, self._clock.monotonic_ns()
+        if self._dialling_ns is not None:
+            seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
+            history.unresponsive = history.unresponsive or seconds >= reconnect.HEAD_START_SECONDS
+            if seconds >= 2 * reconnect.CONNECT_SECONDS:
+                # The thread keeps its own time, except in the resolver, which can hang for half a minute.
+                self._dialling_ns = None
+                history.on_failed("the name is not resolved in time", now_ns, timed_out=True)
+        elif history.may_dial(now_ns) and not self._context.closed and self._taking_calls() < CONNECTIONS_MAX:
+            self._dialling_ns = now_ns
+            if not self._start_thread(lambda: self._dial(now_ns)):
+                self._dialling_ns = None
+                history.on_failed("the system has no thread left", now_ns)
+
+    def _dial(self, began_ns: int) -> None:
+        """Makes one attempt to connect, in a background thread. It adds the connection to the pool or records the
+        failure.
+        """
+        seconds_left = countdown(self._clock, began_ns + int(reconnect.CONNECT_SECONDS * NS_PER_SECOND))
+        files, connection, why, timed_out = self._context.tls, None, "", False
+        try:
+            if files is not None:
+                files.renew()
+            tls = None if files is None else files.made
+            connected = connected_socket(self._endpoint, tls, seconds_left, failed_before=self._history.failures)
+            connection = BlockingConnection(self._endpoint, connected, self._clock, self._on_silent, tls=bool(files))
+            await_settings(connection, seconds_left)
+            if not connection.http2.room:
+                why = "it said goodbye at once"
+        except (OSError, ValueError, OverflowError) as error:
+            why = reconnect.why_not_dialled(error, connected=connection is not None)
+            timed_out = isinstance(error, TimeoutError)
+        with self.lock:
+            current = self._dialling_ns == began_ns
+            if connection is not None and (why or not current):
+                connection.close(why)
+            if not current:
+                return
+            self._dialling_ns = None
+            if why:
+                self._history.unresponsive = self._history.unresponsive or timed_out
+                self._history.on_failed(why, self._clock.monotonic_ns(), timed_out=timed_out)
+                self._dispatch()
+            else:
+                assert connection is not None, "the attempt has succeeded"
+                self._history.on_connected()
+                self._keep(connection)
+
+    def _start_thread(self, work: Callable[[], None]) -> bool:
+        """Runs `work` in a new daemon thread. Returns False if the system has no thread left, or the interpreter is
+        exiting.
+        """
+        try:
+            threading.Thread(target=work, name="raftcache-client", daemon=True).start()
+        except RuntimeError:
+            return False
+        return True
+
+    def _fail_waiting(self, why: str | None, *, hurried_only: bool = False) -> None:
+        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
+
+        With `hurried_only`, it fails only the calls that can go to another endpoint.
+        """
+        calls = list(self._waiting)
+        self._waiting.clear()
+        for call in calls:
+            if call.over:
+                continue
+            if hurried_only and not call.hurried:
+                self._waiting.append(call)
+            else:
+                call.fail(closed(sent=False) if why is None else never_sent(call.endpoint, why))

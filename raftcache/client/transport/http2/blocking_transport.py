@@ -1,0 +1,265 @@
+"""Makes the calls of `Client` in the caller's own thread, over a pool of connections to each endpoint (`blocking_pool`).
+
+There is no event loop here, so it works the same with threads and with gevent's greenlets, and a command does not import asyncio.
+
+Rules of this file:
+- the thread that waits for a call also enforces its timeout;
+- a transport belongs to one process. A forked child makes its own;
+- connections end with `close`, or when nothing refers to the transport any more.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
+from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.options import PING_AFTER_SECONDS, Options
+from raftcache.client.transport.http2.blocking_connection import BlockingConnection, wait_for
+from raftcache.client.transport.http2.blocking_pool import Pool, PoolContext
+from raftcache.client.transport.http2.exchange import Outcome, PendingCall, answer_of
+from raftcache.client.transport.http2.stream_state import StreamState
+from raftcache.clock import NS_PER_SECOND, SystemClock
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftcache.client.sync_driver import RunFlow
+
+WAITING_CHECK_SECONDS: Final = 0.1
+"""How often a call without a connection checks whether it has waited too long for one."""
+
+
+class BlockingTransport:
+    """The thread-safe `SyncTransport` that holds one client's HTTP/2 connection pools in one process."""
+
+    def __init__(self, options: Options) -> None:
+        self._tls = options.tls
+        self._clock = SystemClock()
+        self._process_id = os.getpid()
+        self._context = PoolContext(self._clock, None)
+        self._pools: dict[str, Pool] = {}
+        weakref.finalize(self, _disconnect, self._pools, self._process_id)
+
+    def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
+        return self.together([call], run)[0]
+
+    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+        now_ns = self._clock.monotonic_ns()
+        started = [_Call(call, self._pool(call.endpoint), now_ns) for call in calls]
+        lent: dict[Pool, BlockingConnection] = {}
+        try:
+            for one in started:
+                _start(one, lent)
+            waiting = started
+            while waiting := [one for one in waiting if one.outcome is None]:
+                self._wait(waiting, lent, run)
+        except BaseException:
+            # A signal handler or a gevent timeout has raised, perhaps in the middle of a frame.
+            for connection in lent.values():
+                connection.close("the caller was interrupted")
+            for one in started:
+                one.pool.change(one, one.abandon)
+            raise
+        finally:
+            for pool, connection in lent.items():
+                pool.give_back(connection)
+        return [answer_of(one.call, one.outcome) for one in started if one.outcome is not None]
+
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> BlockingStream:
+        pool = self._pool(endpoint)
+        stream = BlockingStream(pool, endpoint, path, cluster)
+        pool.submit(stream)
+        return stream
+
+    def close(self) -> None:
+        self._context.closed = True
+        _disconnect(self._pools, self._process_id)
+
+    def _pool(self, endpoint: str) -> Pool:
+        """Returns the connection pool of `endpoint`, and creates it on first use.
+
+        Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed` in a forked child.
+        """
+        if self._process_id != os.getpid():
+            # Greenlets survive a fork, and so do watches and pipelines.
+            raise ClientClosed("this was opened before a fork, and belongs to the parent process")
+        pool = self._pools.get(endpoint)
+        if pool is None:
+            if self._tls is not None and self._context.tls is None:
+                from raftcache.client.transport.http2.tls import OfFiles, client_context
+
+                self._context.tls = OfFiles(self._tls, client_context)
+            pool = self._pools.setdefault(endpoint, Pool(endpoint, self._context))
+        return pool
+
+    def _wait(self, waiting: list[_Call], lent: dict[Pool, BlockingConnection], run: RunFlow | None) -> None:
+        """Blocks until there is network activity or a timer of one of the `waiting` calls is due, then ends those that
+        are overdue.
+        """
+        now_ns = self._clock.monotonic_ns()
+        seconds = PING_AFTER_SECONDS
+        for one in waiting:
+            seconds = min(seconds, (one.due_ns - now_ns) / NS_PER_SECOND)
+            if one.connection is None:
+                seconds = min(seconds, WAITING_CHECK_SECONDS)
+        busy = [connection for connection in lent.values() if connection.http2.streams]
+        if busy:
+            self._exchange(busy, seconds)
+        else:
+            waiting[0].settled.acquire(timeout=max(seconds, 0.0))
+        for one in waiting:
+            if one.outcome is None:
+                self._check(one, run)
+
+    def _exchange(self, connections: list[BlockingConnection], seconds: float) -> None:
+        """Sends the queued bytes of connections that this thread has borrowed, waits at most `seconds`, and processes
+        what has arrived.
+        """
+        readable, writable = [], []
+        for connection in connections:
+            connection.write()
+            if connection.closed:
+                return
+            readable.append(connection.socket)
+            if connection.unsent:
+                writable.append(connection.socket)
+            if connection.overdue_ns is not None and not connection.silent:
+                seconds = min(seconds, (connection.overdue_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
+        if wait_for(readable, writable, seconds) and len(connections) == 1 and connections[0].read():
+            return
+        for connection in connections:
+            # The time is taken before the read, so that a pause of this thread is not taken for silence of the node.
+            now_ns = self._clock.monotonic_ns()
+            if not connection.read():
+                connection.check_silence(now_ns)
+
+    def _check(self, one: _Call, run: RunFlow | None) -> None:
+        """Fails an unanswered call as overdue if its deadline has passed, or if its `recheck` is due and returns
+        False.
+        """
+        if one.connection is None:
+            one.pool.check_waiting()
+        now_ns = self._clock.monotonic_ns()
+        if now_ns < one.due_ns:
+            return
+        recheck = one.call.recheck
+        if now_ns < one.deadline_ns and (recheck is None or run is None or run(recheck(one.call))):
+            one.due_ns = min(one.deadline_ns, self._clock.monotonic_ns() + int(RECHECK_EVERY_SECONDS * NS_PER_SECOND))
+        else:
+            one.pool.change(one, one.expire)
+
+
+def _start(one: _Call, lent: dict[Pool, BlockingConnection]) -> None:
+    if one.call.seconds <= 0:
+        one.expire()
+        return
+    connection = lent.get(one.pool)
+    if connection is None and (connection := one.pool.lend()) is not None:
+        lent[one.pool] = connection
+    if connection is not None and connection.http2.room > 0:
+        connection.open(one)
+    else:
+        one.pool.submit(one)
+
+
+def _disconnect(pools: dict[str, Pool], process_id: int) -> None:
+    # In a forked child, the lock of a pool may be held by a thread that does not exist there.
+    if process_id == os.getpid():
+        for pool in list(pools.values()):
+            pool.disconnect()
+
+
+class _Call(PendingCall):
+    """A call that a thread waits for."""
+
+    __slots__ = ("call", "deadline_ns", "due_ns", "outcome", "pool", "settled")
+
+    def __init__(self, call: ClientCall, pool: Pool, now_ns: int) -> None:
+        super().__init__(call)
+        self.call = call
+        self.pool = pool
+        self.deadline_ns = self.due_ns = now_ns + int(call.seconds * NS_PER_SECOND)
+        """`due_ns` is the time of the next recheck, or else the deadline."""
+        if call.recheck is not None:
+            self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
+        self.outcome: Outcome | None = None
+        self.settled = threading.Lock()
+        """A lock that is released when the call has an outcome, so that the caller can wait for it."""
+        self.settled.acquire()
+
+    def settle(self, outcome: Outcome) -> None:
+        self.outcome = outcome
+        self.settled.release()
+
+    def expire(self) -> None:
+        """Fails the call as overdue, unless it has already ended."""
+        if not self.over:
+            self.give_up(overdue(self.endpoint, sent=self.connection is not None))
+
+
+class BlockingStream(StreamState):
+    """A `SyncByteStream` that runs on a pooled HTTP/2 connection, which it shares with other calls."""
+
+    __slots__ = ("_changed", "_clock", "_pool", "_process_id")
+
+    def __init__(self, pool: Pool, endpoint: str, path: str, cluster: str) -> None:
+        super().__init__(endpoint, path, cluster)
+        self._pool = pool
+        self._changed = threading.Condition(pool.lock)
+        self._clock = SystemClock()
+        self._process_id = os.getpid()
+
+    def write(self, message: bytes) -> None:
+        self._change(lambda: self.queue(message))
+
+    def drain(self) -> bool:
+        with self._changed:
+            self._wait_until(self.is_drained, None)
+        return not self.over
+
+    def end(self) -> None:
+        self._change(super().end)
+
+    def read(self, seconds: float) -> bytes | None:
+        if self._process_id != os.getpid():
+            raise ClientClosed("this was opened before a fork, and belongs to the parent process")
+        with self._changed:
+            self._wait_until(self.is_readable, seconds)
+            message = self.take()
+            self._pool.change(self, self.let_in)
+            return message
+
+    def cancel(self, why: str) -> None:
+        self._change(lambda: StreamState.cancel(self, why))
+
+    def on_sent(self) -> None:
+        self._changed.notify_all()
+
+    def on_readable(self) -> None:
+        self._changed.notify_all()
+
+    def _change(self, change: Callable[[], None]) -> None:
+        if self._process_id == os.getpid():
+            self._pool.change(self, change)
+
+    def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
+        """Blocks until `condition()` is true. The caller holds the pool's lock. Raises: `TimeoutError` after `seconds`,
+        unless that is None.
+        """
+        until_ns = None if seconds is None else self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
+        while True:
+            if self.connection is None:
+                self._pool.check_waiting()
+            if condition():
+                return
+            left = (
+                threading.TIMEOUT_MAX if until_ns is None else (until_ns - self._clock.monotonic_ns()) / NS_PER_SECOND
+            )
+            if left <= 0:
+                raise TimeoutError
+            self._changed.wait(min(left, WAITING_CHECK_SECONDS if self.connection is None else threading.TIMEOUT_MAX))

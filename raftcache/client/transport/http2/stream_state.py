@@ -1,0 +1,152 @@
+"""The state of one stream of messages over HTTP/2, without I/O. `asyncio_stream` (asyncio) and `blocking_transport` add the waiting.
+
+Both directions push back: a writer can wait until its message has left, and the node stops sending while `UNREAD_BYTES_MAX` are unread.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from raftcache.client.flows.failure import CallFailure, lost, never_sent
+from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, Outcome, failure_of
+from raftcache.net.http2.grpc_wire import WireError, framed
+
+if TYPE_CHECKING:
+    from raftcache.client.transport.http2.connection_state import ConnectionState
+    from raftcache.net.http2.hpack import HeaderList
+    from raftcache.net.http2.stream import HeadersReceived, Stream
+
+UNREAD_BYTES_MAX: Final = 4 << 20
+"""Of messages that nobody has read yet."""
+STREAM_GRACE_SECONDS: Final = 1.0
+"""How long a stream outlasts the silence of its connection. It waits longer than a call, because a pipeline cannot be repeated."""
+
+
+class StreamState(Exchange):
+    """The messages of one stream, in both directions."""
+
+    __slots__ = ("_early", "_ended", "_ending", "_messages", "_unread", "failure")
+
+    def __init__(self, endpoint: str, path: str, cluster: str) -> None:
+        super().__init__(endpoint, path, None, cluster)
+        self.grace_seconds = STREAM_GRACE_SECONDS
+        self.failure: CallFailure | None = None
+        self._messages: deque[bytes] = deque()
+        self._unread = 0
+        """Their bytes."""
+        self._ended = False
+        """There will be no more messages."""
+        self._early: list[bytes] = []
+        """Messages that were queued before the stream had a connection."""
+        self._ending = False
+        """The user has no more to send."""
+
+    def on_readable(self) -> None:
+        """Tells the subclass that a message may have arrived, or the stream may have ended."""
+        raise NotImplementedError
+
+    # --- What its user does -------------------------------------------------------------------------------------------
+
+    def queue(self, message: bytes) -> None:
+        """Queues a message for sending. Does nothing once the stream is over or `end` was called."""
+        if self.over or self._ending:
+            return
+        if self.connection is None or self.stream is None:
+            self._early.append(framed(message))
+        else:
+            self.connection.http2.sender.send_data(self.stream, [framed(message)])
+            self.connection.touch()
+
+    def is_drained(self) -> bool:
+        """Returns whether all queued messages have been sent, or the stream has ended."""
+        return self.over or (self.stream is not None and not self.stream.queue)
+
+    def end(self) -> None:
+        """Tells the node that there is no more to send."""
+        if self.over or self._ending:
+            return
+        self._ending = True
+        if self.connection is not None and self.stream is not None:
+            self.connection.http2.sender.end(self.stream, ())
+            self.connection.touch()
+
+    def is_readable(self) -> bool:
+        """Whether there is a message, or the stream has ended."""
+        return bool(self._messages) or self._ended
+
+    def take(self) -> bytes | None:
+        """Removes and returns the next received message, or returns None if there is none. The caller must call
+        `let_in` afterwards.
+        """
+        if not self._messages:
+            return None
+        message = self._messages.popleft()
+        self._unread -= len(message)
+        return message
+
+    def let_in(self) -> None:
+        """Extends the stream's flow-control window so that the node can send more, unless too many bytes are unread."""
+        if not self.over and self._unread < UNREAD_BYTES_MAX and self.connection is not None:
+            assert self.stream is not None, "what was read came on a stream"
+            missing = self.reader.missing if self.reader is not None else 0
+            self.connection.http2.allow(self.stream, max(missing, STREAM_WINDOW))
+            self.connection.touch()
+
+    def cancel(self, why: str) -> None:
+        """Ends the stream, unless it has ended."""
+        if not self.over:
+            meant = never_sent if self.connection is None else lost
+            self.give_up(meant(self.endpoint, why))
+
+    # --- What the connection does -------------------------------------------------------------------------------------
+
+    def send(self, connection: ConnectionState, stream: Stream) -> None:
+        sender = connection.http2.sender
+        sender.send_headers(stream, connection.shape(self.path, self.seconds, self.cluster).head)
+        early, self._early = self._early, []
+        if early:
+            sender.send_data(stream, early)
+        if self._ending:
+            sender.end(stream, ())
+        self.on_sent()
+
+    def settle(self, outcome: Outcome) -> None:
+        self.failure = outcome if isinstance(outcome, CallFailure) else None
+        self._ended = True
+        self.on_readable()
+        self.on_sent()
+
+    def on_head(self, event: HeadersReceived) -> None:
+        head = self.take_head(event.headers)
+        if head.refusal is not None and not event.ended:
+            self.give_up(failure_of(self.endpoint, head.refusal))
+            return
+        if event.data:
+            self.on_data(event.data, False)
+        if event.ended and not self.over:
+            self.on_trailers(event.trailers or event.headers)
+
+    def on_data(self, data: bytes, ended: bool) -> None:
+        try:
+            reader = self.feed(data)
+            while (message := reader.next()) is not None:
+                self._messages.append(message)
+                self._unread += len(message)
+        except WireError as error:
+            self.give_up(lost(self.endpoint, str(error)))
+            return
+        if ended:
+            self.give_up(lost(self.endpoint, "the stream ends without trailers"))
+            return
+        self.let_in()
+        self.on_readable()
+
+    def on_trailers(self, trailers: HeaderList) -> None:
+        refusal = self.status(trailers)
+        if refusal is not None:
+            self.finish(failure_of(self.endpoint, refusal))
+        elif self.reader is not None and self.reader.buffered:
+            self.finish(lost(self.endpoint, "the stream ends inside of a message"))
+        else:
+            self.finish(b"")

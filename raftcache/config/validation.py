@@ -1,0 +1,266 @@
+"""The rules between settings: what each may be on its own stands in `settings.py`, what they may be together stands here.
+
+Every rule is one function that yields the violations it finds, each with the paths of the settings concerned and a sentence
+that gives both values. The first violation is raised; `config check` may list them all.
+"""
+
+import ipaddress
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raftcache.config.processes import port_problem
+from raftcache.config.quantities import format_size
+from raftcache.config.settings import AUTO, FRAME_OVERHEAD_BYTES, MEMORY_BYTES_MIN, OPERATION_OVERHEAD_BYTES, Config
+from raftcache.errors import ConfigError
+from raftcache.labels import LABEL_RULE, LABELS, is_label
+from raftcache.net.addresses import parse_address
+
+HEARTBEATS_PER_ELECTION_MIN = 5
+"""etcd's rule: with fewer, one lost heartbeat and a slow disk together start an election."""
+MEMTABLES_PER_MEMORY_MIN = 4
+"""Of the smallest node's memory, the idle process, the reserve and the other buffers take a quarter each."""
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """One broken rule. `path` is the setting to change first."""
+
+    path: str
+    problem: str
+
+
+def check(config: Config) -> None:
+    """Raises: `ConfigError` for the first violation, if there is one."""
+    for violation in violations(config):
+        raise ConfigError(f"{violation.path}: {violation.problem}", metadata={"path": violation.path})
+
+
+def violations(config: Config) -> Iterator[Violation]:
+    """All broken rules."""
+    yield from _timing(config)
+    yield from _sizes(config)
+    yield from _addresses(config)
+    yield from _tls(config)
+    yield from _processes(config)
+    for label in LABELS:
+        if (value := getattr(config.node, label)) and not is_label(value):
+            yield Violation(f"node.{label}", f"takes {LABEL_RULE}")
+    if config.redis.keyspace_events.strip("KEA$gxe"):
+        yield Violation("redis.keyspace_events", "takes only the letters K, E, A, $, g, x and e")
+
+
+def _timing(config: Config) -> Iterator[Violation]:
+    raft = config.raft
+    # Raft §5.6: broadcast time << election timeout.
+    if raft.election_timeout_ticks < HEARTBEATS_PER_ELECTION_MIN * raft.heartbeat_ticks:
+        yield Violation(
+            "raft.election_timeout_ticks",
+            f"{raft.election_timeout_ticks} is less than {HEARTBEATS_PER_ELECTION_MIN} heartbeats of "
+            f"{raft.heartbeat_ticks} ticks: with it set raft.heartbeat_ticks to "
+            f"{raft.election_timeout_ticks // HEARTBEATS_PER_ELECTION_MIN} at most",
+        )
+
+
+_Demand = tuple[str, int, int, str]
+"""What must be large enough, its value, the least it may be, and what needs that."""
+
+
+def _sizes(config: Config) -> Iterator[Violation]:
+    """Whatever is allowed in has to fit into everything that it will pass through."""
+    for path, value, least, why in (*_limits(config), *_room_for_limits(config)):
+        if value < least:
+            yield Violation(path, f"{format_size(value)} is less than {format_size(least)}, which is needed for {why}")
+
+
+def _limits(config: Config) -> tuple[_Demand, ...]:
+    limits, raft = config.limits, config.raft
+    record = limits.key_bytes_max + limits.value_bytes_max
+    return (
+        (
+            "limits.batch_bytes_max",
+            limits.batch_bytes_max,
+            record + OPERATION_OVERHEAD_BYTES,
+            "one put of limits.key_bytes_max + limits.value_bytes_max",
+        ),
+        (
+            "limits.batch_reply_bytes_max",
+            limits.batch_reply_bytes_max,
+            limits.value_bytes_max,
+            "one value of limits.value_bytes_max",
+        ),
+        ("limits.scan_bytes_max", limits.scan_bytes_max, record, "one record of the largest key and value"),
+        (
+            "limits.transaction_bytes_max",
+            limits.transaction_bytes_max,
+            record,
+            "one record of the largest key and value",
+        ),
+        (
+            "limits.batch_bytes_max",
+            limits.batch_bytes_max,
+            limits.transaction_bytes_max,
+            "one transaction of limits.transaction_bytes_max",
+        ),
+        (
+            "limits.frame_bytes_max",
+            limits.frame_bytes_max,
+            max(raft.append_bytes_max, raft.entry_bytes_max)
+            + max(limits.batch_bytes_max, limits.scan_bytes_max)
+            + FRAME_OVERHEAD_BYTES,
+            "raft.append_bytes_max (or entry_bytes_max), limits.batch_bytes_max (or scan_bytes_max) and headers",
+        ),
+        (
+            "limits.session_reply_bytes_total_max",
+            limits.session_reply_bytes_total_max,
+            limits.session_reply_bytes_max,
+            "one session's limits.session_reply_bytes_max",
+        ),
+        (
+            "limits.in_flight_bytes_max",
+            limits.in_flight_bytes_max,
+            limits.batch_bytes_max,
+            "one limits.batch_bytes_max",
+        ),
+        (
+            # The front closes the connection that holds most when all of them hold more (`gateway.listener`).
+            "limits.in_flight_bytes_max",
+            limits.in_flight_bytes_max,
+            2 * max(limits.batch_reply_bytes_max, limits.scan_bytes_max),
+            "two answers of limits.batch_reply_bytes_max (or scan_bytes_max)",
+        ),
+    )
+
+
+def _room_for_limits(config: Config) -> tuple[_Demand, ...]:
+    limits, raft, storage = config.limits, config.raft, config.storage
+    memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes
+    return (
+        ("limits.memory_bytes_max", limits.memory_bytes_max or MEMORY_BYTES_MIN, MEMORY_BYTES_MIN, "a node"),
+        (
+            # A memtable is stored when it is full. If memory is full first, the node keeps refusing writes.
+            "limits.memory_bytes_max",
+            limits.memory_bytes_max or memtables,
+            memtables,
+            f"a storage.memtable_bytes of {format_size(storage.memtable_bytes)}",
+        ),
+        ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "all that one frame brings"),
+        ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
+        ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
+        (
+            # Writes are refused at nine tenths (`node.engine`): what was taken until then goes into the last one.
+            "storage.map_bytes",
+            storage.map_bytes,
+            10 * limits.in_flight_bytes_max,
+            "ten times limits.in_flight_bytes_max",
+        ),
+        ("raft.inflight_bytes_max", raft.inflight_bytes_max, raft.append_bytes_max, "one message of append_bytes_max"),
+        (
+            "raft.uncommitted_bytes_max",
+            raft.uncommitted_bytes_max,
+            limits.batch_bytes_max,
+            "one limits.batch_bytes_max",
+        ),
+    )
+
+
+class _Port(NamedTuple):
+    name: str
+    address: str
+    advertised: str | None
+    """None: nobody is told of this port."""
+    certificate: str
+    certificate_setting: str
+
+
+def _ports(config: Config) -> tuple[_Port, ...]:
+    """Every port that a node opens, and the certificate without which it stays on this machine."""
+    listen, tls = config.listen, config.tls
+    optional = (
+        _Port("redis", listen.redis, None, tls.client_cert, "client_cert"),
+        _Port("redis_cluster", listen.redis_cluster, listen.advertise_redis_cluster, tls.client_cert, "client_cert"),
+    )
+    return (
+        _Port("client", listen.client, listen.advertise_client, tls.client_cert, "client_cert"),
+        _Port("peer", listen.peer, listen.advertise_peer, tls.peer_cert, "peer_cert"),
+        # The admin port has no TLS of its own and shows no values; beyond loopback it opens where the operator has thought
+        # of security at all, one way or the other.
+        _Port("admin", listen.admin, listen.advertise_admin, tls.peer_cert, "peer_cert"),
+        *(port for port in optional if port.address),
+    )
+
+
+def _addresses(config: Config) -> Iterator[Violation]:
+    taken: dict[tuple[str, int], str] = {}
+    for port in _ports(config):
+        if not port.address:
+            yield Violation(f"listen.{port.name}", "is empty; write host:port")
+            continue
+        host, number = parse_address(port.address)
+        if is_wildcard(host) and port.advertised == "":
+            yield Violation(
+                f"listen.advertise_{port.name}",
+                f"is needed, because listen.{port.name} is the wildcard {port.address}, which nobody can dial",
+            )
+        if port.advertised and is_wildcard(parse_address(port.advertised)[0]):
+            yield Violation(f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which nobody can dial")
+        if number and (host, number) in taken:
+            yield Violation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
+        taken[host, number] = port.name
+
+
+def memory_needed(config: Config) -> int:
+    """The least with which one node runs, in bytes."""
+    return max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
+
+
+def _processes(config: Config) -> Iterator[Violation]:
+    if config.node.processes == "1":
+        return
+    count = 1 if config.node.processes == AUTO else int(config.node.processes)
+    if problem := port_problem(config.listen, count):
+        yield Violation("node.processes", problem)
+    needed = count * memory_needed(config)
+    if 0 < (memory := config.limits.memory_bytes_max) < needed:
+        why = " with this storage.memtable_bytes" if memory_needed(config) > MEMORY_BYTES_MIN else ""
+        yield Violation(
+            "node.processes",
+            f"{count} nodes need {format_size(needed)} of memory{why}, and the limit is {format_size(memory)}",
+        )
+
+
+def _tls(config: Config) -> Iterator[Violation]:
+    tls = config.tls
+    if bool(tls.client_cert) != bool(tls.client_key):
+        yield Violation("tls.client_cert", "client_cert and client_key go together; only one of them is set")
+    if tls.client_ca and not tls.client_cert:
+        yield Violation("tls.client_ca", "is set, but client_cert and client_key are not")
+    if len({bool(tls.peer_cert), bool(tls.peer_key), bool(tls.peer_ca)}) > 1:
+        yield Violation("tls.peer_cert", "peer_cert, peer_key and peer_ca go together; only some of them are set")
+    for port in _ports(config):
+        if not port.address or port.certificate or tls.insecure or is_loopback(parse_address(port.address)[0]):
+            continue
+        yield Violation(
+            f"listen.{port.name}",
+            f"{port.address} is not a loopback address, and anybody there could use the port; "
+            f"set tls.{port.certificate_setting} (with its key and CA), or tls.insecure = true",
+        )
+
+
+# --- Addresses ----------------------------------------------------------------------------------------------------
+
+
+def is_wildcard(host: str) -> bool:
+    """Whether listening there means every interface."""
+    try:
+        return ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return False
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine reaches it. A name other than `localhost` may mean anything, so it does not count."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

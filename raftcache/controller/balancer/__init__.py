@@ -1,0 +1,1 @@
+"""Rebuilds lost replicas, and spreads replicas and leaders evenly over the nodes."""

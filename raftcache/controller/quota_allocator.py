@@ -1,0 +1,183 @@
+"""The catalog's leader brings the directory's namespaces to the shards, and divides their limits (`shares`).
+
+    ask all nodes ──► reports of the shards' leaders ──► `SetNamespaces` to each shard whose allotment is to change
+
+Rules of this file:
+- an allotment replaces exactly the one that was reported, and none of a later term of the catalog. So old reports and deposed leaders
+  do no harm;
+- shares move only when every shard has confirmed the last allotment that was sent to it in this term: nothing is in flight then.
+  While a shard is silent nobody borrows, but new settings reach the other shards;
+- a changed limit is divided anew at once. It holds when all shards have it;
+- a cluster without limits sends nothing once its shards are up to date.
+"""
+
+import struct
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftcache.controller.quota_shares import Claim, apportion, ideal_shares, next_shares
+from raftcache.errors import RaftCacheError
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.shard.cache.namespace_usage import Holding, Report, newest_by_shard, read_reports, write_reports
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.request import OneReply, ReplySink, Request
+from raftcache.shard.rpc.answers import unwrap
+from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import SetNamespaces
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Allotment, Eviction, Namespace, Share
+
+ROUND_TICKS: Final = 3
+"""Borrowing takes two rounds: one to take away, one to give."""
+HOLDINGS_PER_TICK: Final = 64
+"""Rounds are rarer where shards times namespaces are many, so that their part of the CPU time stays the same."""
+ASK_TIMEOUT_NS: Final = 1_000 * MS
+_LEADERS: Final = b'{"leaders": true}'
+
+
+@dataclass(slots=True, eq=False)
+class Survey:
+    """One round of questions."""
+
+    awaited: set[NodeId]
+    reports: list[Report]
+
+
+class Allotting:
+    """See the module. One per node; everything runs on the loop."""
+
+    def __init__(
+        self, surroundings: Surroundings, places: Places, submit: Callable[[Sequence[Request], ReplySink], None]
+    ) -> None:
+        self._surroundings = surroundings
+        self._places = places
+        self._submit = submit
+        self._term = 0
+        """In which this node leads the catalog; 0: it does not."""
+        self._sent: dict[ShardId, int] = {}
+        """The highest count of a stamp that was sent in this term."""
+        self._in_flight: set[ShardId] = set()
+        self._survey: Survey | None = None
+        self._ticks_left = 0
+        self._seen_epoch = 0
+        """Of the directory at the last tick."""
+        self._resting = False
+        """Nothing is to do until the directory changes."""
+
+    def tick(self) -> None:
+        """Begins a round when one is due."""
+        catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
+        term = catalog.raft.term if catalog is not None and catalog.leads else 0
+        if term != self._term:
+            self._term, self._sent, self._survey, self._seen_epoch = term, {}, None, 0
+        if directory.epoch != self._seen_epoch:
+            self._seen_epoch, self._ticks_left, self._resting = directory.epoch, 0, not directory.namespaces.epoch
+        self._ticks_left -= 1
+        if term and not self._resting and self._survey is None and self._ticks_left <= 0:
+            holdings = len(directory.shards) * len(directory.namespaces.by_name)
+            self._ticks_left = ROUND_TICKS + holdings // HOLDINGS_PER_TICK
+            self._ask()
+
+    def _ask(self) -> None:
+        places, clock = self._places, self._surroundings.clock
+        others = sorted(node for node in places.directory.nodes if node != places.node)
+        survey = self._survey = Survey(set(others), read_reports(write_reports(places, clock, _LEADERS)))
+        deadline_ns = clock.monotonic_ns() + ASK_TIMEOUT_NS
+        for node in others:
+            on_reply = partial(self._on_reply, survey, node)
+            self._surroundings.network.request(node, KIND_NAMESPACES, _LEADERS, on_reply, deadline_ns)
+        self._maybe_allot(survey)
+
+    def _on_reply(self, survey: Survey, node: NodeId, payload: bytes | RaftCacheError) -> None:
+        survey.awaited.discard(node)
+        if isinstance(payload, bytes) and payload:
+            try:
+                survey.reports += read_reports(unwrap(payload))
+            except (ValueError, KeyError, TypeError, struct.error, RaftCacheError) as error:
+                self._surroundings.observer.event("bad_request_from_node", from_node=node, error=repr(error))
+        self._maybe_allot(survey)
+
+    def _maybe_allot(self, survey: Survey) -> None:
+        """Ends the round once all shards have reported, or all nodes have answered."""
+        if survey is not self._survey:
+            return
+        shards = self._places.directory.shards.values()
+        slots = {shard.shard: sum([hi - lo for lo, hi in shard.ranges]) for shard in shards if shard.ranges}
+        reports = newest_by_shard([report for report in survey.reports if report.shard in slots])
+        if len(reports) == len(slots) or not survey.awaited:
+            self._survey = None
+            self._allot(slots, reports)
+
+    def _allot(self, slots: dict[ShardId, int], reports: dict[ShardId, Report]) -> None:
+        listed = self._places.directory.namespaces
+        confirmed = {
+            shard
+            for shard, report in reports.items()
+            if report.allotment.stamp == (self._term, self._sent.get(shard, -1))
+            and report.allotment.epoch == listed.epoch
+        }
+        settled = len(confirmed) == len(slots)
+        self._resting = settled and not any(namespace.is_limited() for namespace in listed.by_name.values())
+        division = _Division(slots, reports, settled=settled)
+        by_namespace = [division.shares_of(namespace) for namespace in listed.by_name.values()]
+        for place, shard in enumerate(slots):
+            if shard in reports and shard not in self._in_flight:
+                old, shares = reports[shard].allotment, tuple([each[place] for each in by_namespace])
+                if shard not in confirmed or shares != old.shares:
+                    stamp = self._term, old.stamp[1] + 1
+                    self._send(shard, Allotment(stamp, listed.epoch, listed.next_number, shares))
+
+    def _send(self, shard: ShardId, allotment: Allotment) -> None:
+        """The next round shows what came of it."""
+        self._sent[shard] = max(allotment.stamp[1], self._sent.get(shard, 0))
+        self._in_flight.add(shard)
+        deadline_ns = self._surroundings.clock.monotonic_ns() + self._surroundings.settings.patience_ns
+        request = Request(None, SetNamespaces(allotment), SHARD_WIDE, deadline_ns, shard=shard)
+        self._submit([request], OneReply(lambda _: self._in_flight.discard(shard)))
+
+
+class _Division:
+    """The shares that follow from one round's reports. Its lists are in the order of `slots`."""
+
+    def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, Report], *, settled: bool) -> None:
+        self._slots = list(slots.values())
+        self._holdings = [reports[shard].holdings if shard in reports else {} for shard in slots]
+        self._complete = len(reports) == len(slots)
+        self._settled = settled
+
+    def shares_of(self, namespace: Namespace) -> list[Share]:
+        nothing = Holding(Share(Namespace()))
+        held = [holdings.get(namespace.number, nothing) for holdings in self._holdings]
+        pairs, evicts = list(zip(self._slots, held, strict=True)), namespace.eviction is not Eviction.NONE
+        of_bytes = self._divide(
+            namespace.bytes_max,
+            [each.share.namespace.bytes_max for each in held],
+            [Claim(slots, of.share.bytes_max, of.used_bytes, of.wanted_bytes, of.exhausted > 0) for slots, of in pairs],
+            evicts=evicts,
+        )
+        of_keys = self._divide(
+            namespace.keys_max,
+            [each.share.namespace.keys_max for each in held],
+            [Claim(slots, of.share.keys_max, of.keys, of.wanted_keys, of.exhausted > 0) for slots, of in pairs],
+            evicts=evicts,
+        )
+        return [Share(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
+
+    def _divide(self, limit: int, known: list[int], claims: list[Claim], *, evicts: bool) -> list[int]:
+        """`known`: the limit as each shard has it."""
+        if limit == UNLIMITED:
+            return [UNLIMITED] * len(claims)
+        if self._settled:
+            return next_shares(limit, claims, evicts=evicts)
+        if self._complete and limit not in known:
+            return ideal_shares(limit, claims, evicts=evicts)
+        # Without a view of all shards, each keeps its proportion.
+        parts = apportion(limit, self._slots)
+        return [
+            part if old == UNLIMITED else claim.share * limit // old
+            for part, old, claim in zip(parts, known, claims, strict=True)
+        ]

@@ -1,0 +1,1 @@
+"""The gRPC gateway: the server, and the key-value and admin services behind it."""

@@ -1,0 +1,48 @@
+"""The methods of `AdminService` for backup and restore: they translate, and decide nothing."""
+
+from crc32c import crc32c
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.restore import Stage
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.model import Administration
+from raftcache.statemachine.operations.internal.restore import SavedKey
+
+
+class BackupService:
+    """See the module."""
+
+    def __init__(self, administration: Administration) -> None:
+        self._administration = administration
+
+    async def copy(self, request: admin_pb2.CopyShardRequest) -> admin_pb2.CopyShardResponse:
+        of = request.of
+        copy, age_ms = await self._administration.backups.copy(of.backup, ShardId(of.shard), NodeId(of.node))
+        return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)
+
+    async def read(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
+        of = request.of
+        data = await self._administration.backups.read(
+            of.backup, ShardId(of.shard), NodeId(of.node), copy=request.copy, offset=request.offset
+        )
+        return admin_pb2.ReadCopyResponse(data=data, crc32c=crc32c(data))
+
+    async def release(self, request: admin_pb2.ReleaseCopyRequest) -> admin_pb2.ReleaseCopyResponse:
+        of = request.of
+        await self._administration.backups.release(of.backup, ShardId(of.shard), NodeId(of.node))
+        return admin_pb2.ReleaseCopyResponse()
+
+    async def begin_restore(self, request: admin_pb2.BeginRestoreRequest) -> admin_pb2.BeginRestoreResponse:
+        begun = await self._administration.backups.begin_restore(
+            request.backup, revision=request.revision, saved_ms=request.saved_ms
+        )
+        return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not Stage.LOADING)
+
+    async def restore(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
+        keys = [SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms) for of in request.keys]
+        await self._administration.backups.restore(request.backup, None if request.fences else request.namespace, keys)
+        return admin_pb2.RestoreKeysResponse()
+
+    async def finish_restore(self, request: admin_pb2.FinishRestoreRequest) -> admin_pb2.FinishRestoreResponse:
+        await self._administration.backups.finish_restore(request.backup)
+        return admin_pb2.FinishRestoreResponse()

@@ -1,0 +1,77 @@
+"""The methods of `AdminService` for events and facts: they translate, and decide nothing."""
+
+import json
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.ids import NodeId
+from raftcache.node.admin.findings import Finding
+from raftcache.node.admin.model import Administration
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, Event, EventFilter
+from raftcache.telemetry.names import Level
+
+NAMES_MAX = 100
+_LEVELS = {"": Level.INFO, "info": Level.INFO, "warning": Level.WARNING, "error": Level.ERROR}
+
+
+class DiagnosisService:
+    """See the module."""
+
+    def __init__(self, administration: Administration) -> None:
+        self._administration = administration
+
+    async def events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
+        if request.level not in _LEVELS:
+            raise InvalidRequest("the level must be info, warning or error", metadata={"field": "level"})
+        if request.limit > LIMIT_MAX:
+            raise InvalidRequest(f"the limit must be at most {LIMIT_MAX}", metadata={"field": "limit"})
+        if len(request.names) > NAMES_MAX:
+            raise InvalidRequest(f"name at most {NAMES_MAX} events", metadata={"field": "names"})
+        wanted = EventFilter(
+            since_ms=request.since_ms,
+            level=_LEVELS[request.level].value,
+            names=tuple(request.names),
+            node=request.node,
+            shard=request.shard if request.HasField("shard") else None,
+            limit=request.limit or LIMIT_DEFAULT,
+        )
+        events, silent = await self._administration.diagnosis.events(wanted)
+        return events_message(events, silent)
+
+    async def examine(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
+        try:
+            answer = await self._administration.diagnosis.examine(NodeId(request.node), metrics=request.metrics)
+        except RaftCacheError as error:
+            return admin_pb2.ExamineNodeResponse(error=error.message)
+        return admin_pb2.ExamineNodeResponse(facts=json.dumps(answer["facts"]), metrics=answer["metrics"])
+
+
+def events_message(events: list[Event], silent: list[str]) -> admin_pb2.ListEventsResponse:
+    """What `Diagnosis.events` returns, as a message."""
+    response = admin_pb2.ListEventsResponse(silent_nodes=silent)
+    for event in events:
+        response.events.add(
+            id=event.id,
+            time_ms=event.time_ms,
+            level=event.level.name.lower(),
+            name=event.name,
+            node=event.node,
+            node_name=event.node_name,
+            count=event.count,
+            shards=event.shards,
+            fields=event.fields,
+        )
+    return response
+
+
+def finding_message(finding: Finding) -> admin_pb2.Finding:
+    """One finding as a message."""
+    return admin_pb2.Finding(
+        code=finding.code,
+        severity=finding.severity,
+        text=finding.text,
+        advice=finding.advice,
+        since_ms=finding.since_ms,
+        node=finding.node,
+        shard=finding.shard if finding.shard >= 0 else None,
+    )

@@ -1,0 +1,87 @@
+"""The methods of `AdminService` on namespaces: they translate, and decide nothing."""
+
+from typing import Final
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.errors import InvalidRequest
+from raftcache.node.admin.model import Administration, NamespaceInfo
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
+
+_EVICTIONS: Final = {
+    admin_pb2.EVICTION_UNSPECIFIED: None,
+    admin_pb2.EVICTION_NONE: Eviction.NONE,
+    admin_pb2.EVICTION_LRU: Eviction.LRU,
+    admin_pb2.EVICTION_LFU: Eviction.LFU,
+    admin_pb2.EVICTION_TTL: Eviction.TTL,
+}
+_NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
+
+
+class NamespaceService:
+    """See the module."""
+
+    def __init__(self, administration: Administration) -> None:
+        self._administration = administration
+
+    async def create(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
+        description = await self._administration.namespaces.create(request.name, _change(request.settings))
+        return admin_pb2.CreateNamespaceResponse(description=description)
+
+    async def change(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
+        description = await self._administration.namespaces.change(request.name, _change(request.settings))
+        return admin_pb2.ChangeNamespaceResponse(description=description)
+
+    async def drop(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
+        description = await self._administration.namespaces.drop(request.name)
+        return admin_pb2.DropNamespaceResponse(description=description)
+
+    async def describe(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
+        found = await self._administration.namespaces.describe(request.name)
+        return admin_pb2.ListNamespacesResponse(namespaces=[_message(info) for info in found])
+
+
+def _change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
+    if settings.eviction not in _EVICTIONS:
+        raise InvalidRequest(
+            f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
+        )
+    return NamespaceChange(
+        settings.bytes_max if settings.HasField("bytes_max") else None,
+        settings.keys_max if settings.HasField("keys_max") else None,
+        _EVICTIONS[settings.eviction],
+        settings.default_ttl_ms if settings.HasField("default_ttl_ms") else None,
+    )
+
+
+def _message(info: NamespaceInfo) -> admin_pb2.Namespace:
+    namespace = info.namespace
+    message = admin_pb2.Namespace(
+        name=namespace.name,
+        settings=admin_pb2.NamespaceSettings(
+            bytes_max=_limit(namespace.bytes_max),
+            keys_max=_limit(namespace.keys_max),
+            eviction=_NUMBERS[namespace.eviction],
+            default_ttl_ms=namespace.default_ttl_ms or None,
+        ),
+        used_bytes=sum([share.used_bytes for share in info.shares]),
+        keys=sum([share.keys for share in info.shares]),
+        hits=info.hits,
+        misses=info.misses,
+        evictions=info.evictions,
+        expirations=info.expirations,
+        silent_shards=info.silent_shards,
+    )
+    for share in info.shares:
+        message.shares.add(
+            shard=share.shard,
+            used_bytes=share.used_bytes,
+            keys=share.keys,
+            bytes_max=_limit(share.bytes_max),
+            keys_max=_limit(share.keys_max),
+        )
+    return message
+
+
+def _limit(limit: int) -> int | None:
+    return None if limit == UNLIMITED else limit

@@ -1,0 +1,444 @@
+"""The operations in protobuf: what a call, or an item of a batch, asks for, and how its result is written.
+
+Rules of this file:
+- an operation stands in `TRANSLATIONS` once. Calls, batches, pipelines and transactions all read it from there;
+- only shapes are translated. Limits, reserved fields and slots are checked by `Operation.check`, for every way in alike;
+- an enum value that this release does not know is refused, never taken for a default;
+- results are written into a message that exists already, so that a call and an item of a batch share the code;
+- a result that does not fit its operation is a bug of the node, and fails an assertion.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftcache.errors import InvalidRequest, RaftCacheError, error_of
+from raftcache.gateway.grpc.kv.convert_leases import LEASE_ROWS
+from raftcache.gateway.grpc.kv.fast_encode import plain_reply
+from raftcache.gateway.grpc.server.status import fill_detail
+from raftcache.gateway.routes import Hints, Routes
+from raftcache.shard.request import Consistency, Reply
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
+from raftcache.statemachine.model.ttl import bad_ttl
+from raftcache.statemachine.operations import (
+    DEFAULT_NAMESPACE,
+    Append,
+    CloseSession,
+    CompareAndSwap,
+    Comparison,
+    Condition,
+    ConditionKind,
+    Delete,
+    Failure,
+    Get,
+    GetResult,
+    Increment,
+    IncrementResult,
+    KeyEntry,
+    KeyOperation,
+    LeaseOperation,
+    OpenSession,
+    Operation,
+    Put,
+    Result,
+    SessionResult,
+    SessionStamp,
+    TimeToLive,
+    Touch,
+    Transaction,
+    TransactionResult,
+    TtlKind,
+    WriteResult,
+)
+from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
+
+SERVICE: Final = "raftcache.v1.KvService"
+
+_FIELDS = {field.message_type.name: field.name for field in kv_pb2.Operation.DESCRIPTOR.fields if field.message_type}
+
+_CONSISTENCIES = {
+    types_pb2.CONSISTENCY_UNSPECIFIED: Consistency.LINEARIZABLE,
+    types_pb2.CONSISTENCY_LINEARIZABLE: Consistency.LINEARIZABLE,
+    types_pb2.CONSISTENCY_STALE: Consistency.STALE,
+}
+
+_COMPARISONS = {
+    types_pb2.COMPARISON_UNSPECIFIED: Comparison.EQUAL,
+    types_pb2.COMPARISON_EQUAL: Comparison.EQUAL,
+    types_pb2.COMPARISON_NOT_EQUAL: Comparison.NOT_EQUAL,
+    types_pb2.COMPARISON_GREATER: Comparison.GREATER,
+    types_pb2.COMPARISON_LESS: Comparison.LESS,
+}
+
+_NUMBERS = {
+    "version": ConditionKind.VERSION,
+    "mod_revision": ConditionKind.MOD_REVISION,
+    "create_revision": ConditionKind.CREATE_REVISION,
+}
+
+_TTL_KINDS: Final = {
+    "ttl_ms": TtlKind.FIXED,
+    "sliding_ttl_ms": TtlKind.SLIDING,
+    "expire_at_ms": TtlKind.UNTIL,
+    "keep_ttl": TtlKind.KEEP,
+    "no_ttl": TtlKind.FOREVER,
+}
+
+
+class Translation:
+    """One operation in protobuf. Its messages are found by its name: method `Get`, `GetRequest`, `GetResponse`."""
+
+    def __init__(
+        self, operation: type[Operation], decode: Callable[[Any], Operation], fill: Callable[[Any, Any, Result], None]
+    ) -> None:
+        name = operation.__name__
+        self.operation = operation
+        self.method = f"/{SERVICE}/{name}"
+        messages = lease_pb2 if issubclass(operation, LeaseOperation) else kv_pb2
+        self.request = getattr(messages, f"{name}Request")
+        self.response = getattr(messages, f"{name}Response")
+        self.field = _FIELDS.get(f"{name}Request", "")
+        """Its name in `Operation` and `OperationResult`; empty: it cannot stand in a batch."""
+        self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
+        self.decode = decode
+        """From the request to the operation. Raises: `InvalidRequest`."""
+        self.fill = fill
+        """Writes into the response what the operation (second) was answered (third)."""
+
+
+# --- Requests -------------------------------------------------------------------------------------------------------
+
+
+def _get(message: kv_pb2.GetRequest) -> Get:
+    return Get(message.key, max_age_ms=message.max_age_ms)
+
+
+def _ttl(message: Any) -> tuple[int, TtlKind]:
+    """What the `expiry` of a write says."""
+    name = message.WhichOneof("expiry")
+    given = False if name is None else getattr(message, name)
+    if isinstance(given, bool):
+        return 0, _TTL_KINDS[name] if given else TtlKind.FIXED
+    if not given:
+        raise bad_ttl(0)
+    return given, _TTL_KINDS[name]
+
+
+def _put(message: kv_pb2.PutRequest) -> Put:
+    key, (ttl_ms, ttl_kind) = message.key, _ttl(message)
+    return Put(
+        key,
+        message.value,
+        _guard(message, key) + _conditions(message.conditions, key),
+        message.return_previous,
+        ttl_ms,
+        message.lease,
+        ttl_kind=ttl_kind,
+    )
+
+
+def _delete(message: kv_pb2.DeleteRequest) -> Delete:
+    key = message.key
+    return Delete(key, _guard(message, key) + _conditions(message.conditions, key), message.return_previous)
+
+
+def _compare_and_swap(message: kv_pb2.CompareAndSwapRequest) -> CompareAndSwap:
+    expected = message.expected if message.HasField("expected") else None
+    ttl_ms, ttl_kind = _ttl(message)
+    return CompareAndSwap(message.key, expected, message.value, ttl_ms, message.lease, ttl_kind=ttl_kind)
+
+
+def _increment(message: kv_pb2.IncrementRequest) -> Increment:
+    delta = message.delta if message.HasField("delta") else 1
+    minimum = message.minimum if message.HasField("minimum") else INTEGER_MIN
+    maximum = message.maximum if message.HasField("maximum") else INTEGER_MAX
+    ttl_ms, ttl_kind = _ttl(message)
+    return Increment(message.key, delta, message.initial, DEFAULT_NAMESPACE, ttl_ms, ttl_kind, minimum, maximum)
+
+
+def _append(message: kv_pb2.AppendRequest) -> Append:
+    ttl_ms, ttl_kind = _ttl(message)
+    return Append(message.key, message.value, ttl_ms, ttl_kind)
+
+
+def _touch(message: kv_pb2.TouchRequest) -> Touch:
+    ttl_ms, ttl_kind = _ttl(message)
+    return Touch(message.key, ttl_ms, ttl_kind, message.return_previous)
+
+
+def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
+    transaction = Transaction(
+        _conditions(message.conditions, b""),
+        tuple([_inner(item, "then") for item in message.then]),
+        tuple([_inner(item, "otherwise") for item in message.otherwise]),
+    )
+    if message.HasField("guard") and (accesses := transaction.accesses()):
+        transaction.conditions = _guard(message, accesses[0].lo) + transaction.conditions
+    return transaction
+
+
+def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
+    if not message.HasField("guard"):
+        return ()
+    return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
+
+
+def _inner(message: kv_pb2.Operation, branch: str) -> KeyOperation:
+    translation, item = translation_of(message)
+    operation = translation.decode(item)
+    field = f"{branch}.{translation.field}"
+    if not isinstance(operation, KeyOperation):
+        raise InvalidRequest(f"a {translation.field} stands inside a transaction", metadata={"field": field})
+    if item.namespace:
+        raise InvalidRequest(
+            "an operation inside a transaction has a namespace: name it in the transaction",
+            metadata={"field": f"{field}.namespace"},
+        )
+    if operation.writes():
+        if item.HasField("stamp"):
+            raise InvalidRequest(
+                "an operation inside a transaction has a stamp: stamp the transaction",
+                metadata={"field": f"{field}.stamp"},
+            )
+    elif item.consistency:
+        raise InvalidRequest(
+            "a read inside a transaction sees the transaction's own revision: leave `consistency` unset",
+            metadata={"field": f"{field}.consistency"},
+        )
+    return operation
+
+
+def _conditions(messages: Sequence[types_pb2.Condition], own_key: bytes) -> tuple[Condition, ...]:
+    return tuple([_condition(message, own_key) for message in messages]) if messages else ()
+
+
+def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
+    key = message.key or own_key
+    comparison = _COMPARISONS.get(message.comparison)
+    if comparison is None:
+        raise InvalidRequest(
+            f"comparison {message.comparison} is not known to this release", metadata={"field": "conditions.comparison"}
+        )
+    name = message.WhichOneof("target")
+    if name is None:
+        raise InvalidRequest(
+            "a condition compares nothing, or something that this release does not know: set one of exists, version, "
+            "mod_revision, create_revision, value",
+            metadata={"field": "conditions.target"},
+        )
+    if name == "exists":
+        return Condition(key, ConditionKind.EXISTS if message.exists else ConditionKind.ABSENT)
+    if name == "value":
+        return Condition(key, ConditionKind.VALUE, comparison, value=message.value)
+    return Condition(key, _NUMBERS[name], comparison, number=getattr(message, name))
+
+
+def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
+    """The consistency that a client named by its number. Raises: `InvalidRequest`."""
+    found = _CONSISTENCIES.get(number)
+    if found is None:
+        raise InvalidRequest(f"consistency {number} is not known to this release", metadata={"field": "consistency"})
+    return found
+
+
+# --- Results --------------------------------------------------------------------------------------------------------
+
+
+def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
+    """A key as stored."""
+    message.key = entry.key
+    if entry.value:
+        message.value = entry.value
+    message.version = entry.version
+    message.create_revision = entry.create_revision
+    message.mod_revision = entry.mod_revision
+    if entry.lease:
+        message.lease = entry.lease
+    if entry.expiry_ms:
+        message.expiry_ms, message.ttl_ms, message.sliding_ttl_ms = entry.expiry_ms, entry.ttl_ms, entry.sliding_ms
+
+
+def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operation, result: Result) -> None:
+    assert isinstance(result, GetResult), f"a Get was answered by {result}"
+    if result.entry is not None:
+        fill_entry(message.entry, result.entry)
+
+
+def _fill_write(
+    message: kv_pb2.PutResponse | kv_pb2.DeleteResponse | kv_pb2.CompareAndSwapResponse, _: Operation, result: Result
+) -> None:
+    assert isinstance(result, WriteResult), f"a write was answered by {result}"
+    message.succeeded = result.succeeded
+    if result.current is not None:
+        fill_entry(message.current, result.current)
+    if isinstance(message, kv_pb2.CompareAndSwapResponse):
+        return
+    if result.previous is not None:
+        fill_entry(message.previous, result.previous)
+    if isinstance(message, kv_pb2.DeleteResponse):
+        message.deleted = result.deleted
+
+
+def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Result) -> None:
+    if isinstance(result, IncrementResult):
+        message.value = result.value
+        return
+    assert isinstance(result, WriteResult), f"an Increment was answered by {result}"
+    message.out_of_bounds = True
+    if result.current is not None:
+        fill_entry(message.current, result.current)
+
+
+def _fill_append(message: kv_pb2.AppendResponse, _: Append, result: Result) -> None:
+    assert isinstance(result, IncrementResult), f"an Append was answered by {result}"
+    message.length = result.value
+
+
+def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None:
+    assert isinstance(result, WriteResult), f"a Touch was answered by {result}"
+    message.found = result.succeeded
+    if result.previous is not None:
+        fill_entry(message.previous, result.previous)
+
+
+def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transaction, result: Result) -> None:
+    assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
+    message.succeeded = result.succeeded
+    branch = operation.then if result.succeeded else operation.otherwise
+    for inner, inner_result in zip(branch, result.results, strict=True):
+        add_result(message, inner, inner_result)
+
+
+def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result: Result) -> None:
+    """Appends the result of one operation of a transaction."""
+    translation = _BY_KIND[type(operation)]
+    answer = getattr(message.results.add(), translation.field)
+    answer.SetInParent()  # An answer may be empty, and yet says which kind it is.
+    translation.fill(answer, operation, result)
+
+
+def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, result: Result) -> None:
+    assert isinstance(result, SessionResult), f"an OpenSession was answered by {result}"
+    message.session = result.session
+
+
+def _fill_close_session(message: kv_pb2.CloseSessionResponse, _: CloseSession, result: Result) -> None:
+    """The header says it all."""
+
+
+# --- The table ------------------------------------------------------------------------------------------------------
+
+PUT: Final = Translation(Put, _put, _fill_write)
+TRANSLATIONS: Final[tuple[Translation, ...]] = (
+    Translation(Get, _get, _fill_get),
+    PUT,
+    Translation(Delete, _delete, _fill_write),
+    Translation(CompareAndSwap, _compare_and_swap, _fill_write),
+    Translation(Increment, _increment, _fill_increment),
+    Translation(Append, _append, _fill_append),
+    Translation(Touch, _touch, _fill_touch),
+    Translation(TimeToLive, lambda message: TimeToLive(message.key), _fill_get),
+    Translation(Transaction, _transaction, _fill_transaction),
+    *[Translation(*row) for row in LEASE_ROWS],
+    Translation(OpenSession, lambda _: OpenSession(), _fill_open_session),
+    Translation(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
+)
+"""Scans are missing: their pages are merged from those of all shards, in scan.py."""
+
+_BY_KIND: Final = {translation.operation: translation for translation in TRANSLATIONS}
+_BY_FIELD: Final = {translation.field: translation for translation in TRANSLATIONS if translation.field}
+
+
+def translation_of(message: kv_pb2.Operation) -> tuple[Translation, Any]:
+    """Of one of many operations: how it is translated, and the request that it holds. Raises: `InvalidRequest`."""
+    field = message.WhichOneof("operation")
+    if field is None:
+        raise InvalidRequest(
+            "the operation is empty, or of a kind that this release does not know", metadata={"field": "operation"}
+        )
+    return _BY_FIELD[field], getattr(message, field)
+
+
+Decoded = tuple[Operation, SessionStamp | None, Consistency]
+
+
+def decode(translation: Translation, message: Any, routes: Routes, namespace: str = "") -> Decoded:
+    """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. `namespace` is that of its batch.
+
+    Raises: `InvalidRequest`, `NamespaceNotFound`.
+    """
+    operation = translation.decode(message)
+    if translation.has_namespace and (name := message.namespace or namespace):
+        move(operation, routes.namespace(name))
+    if type(operation) is Get and operation.max_age_ms:
+        if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
+            raise InvalidRequest(
+                "a linearizable read has no age: leave out one of the two", metadata={"field": "max_age_ms"}
+            )
+        return operation, None, Consistency.STALE
+    if not operation.writes():
+        return operation, None, consistency_of(getattr(message, "consistency", types_pb2.CONSISTENCY_UNSPECIFIED))
+    if not message.HasField("stamp"):
+        return operation, None, Consistency.LINEARIZABLE
+    sent = message.stamp
+    stamp = SessionStamp(sent.session, sent.sequence, sent.first_unacked)
+    stamp.check()
+    return operation, stamp, Consistency.LINEARIZABLE
+
+
+def move(operation: Any, namespace: int) -> None:
+    """Puts an operation that was just decoded into a namespace."""
+    operation.namespace = namespace
+    if type(operation) is Transaction:
+        for inner in operation.then + operation.otherwise:
+            move(inner, namespace)
+
+
+def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: Hints) -> None:
+    """Where the reply comes from."""
+    header.shard = reply.shard
+    header.index = reply.index
+    header.revision = revision
+    if reply.age_ms:
+        header.age_ms = reply.age_ms
+    hint = hints(reply.shard)
+    if hint is not None:
+        header.leader_address, header.epoch = hint
+
+
+def fill_result(message: kv_pb2.OperationResult, operation: Operation, reply: Reply, hints: Hints) -> None:
+    """The reply to one operation of a batch: its result with a header, or its error."""
+    failure = failure_of(reply)
+    if failure is not None:
+        fill_detail(message.error, failure, reply.shard)
+    else:
+        translation = _BY_KIND[type(operation)]
+        _fill(translation, getattr(message, translation.field), operation, reply, hints)
+
+
+def encode_reply(operation: Operation, reply: Reply, hints: Hints) -> bytes:
+    """The serialised reply of a unary call. The reply is no failure."""
+    plain = plain_reply(operation, reply, hints)
+    if plain is not None:
+        return plain
+    translation = _BY_KIND[type(operation)]
+    message = translation.response()
+    _fill(translation, message, operation, reply, hints)
+    data: bytes = message.SerializeToString()
+    return data
+
+
+def _fill(translation: Translation, message: Any, operation: Operation, reply: Reply, hints: Hints) -> None:
+    result = reply.result
+    assert not isinstance(result, (RaftCacheError, Failure)), f"{result} is a failure: ask failure_of first"
+    fill_header(message.header, reply, result.revision, hints)
+    translation.fill(message, operation, result)
+
+
+def failure_of(reply: Reply) -> RaftCacheError | None:
+    """The reply's error, if it is one."""
+    result = reply.result
+    if isinstance(result, RaftCacheError):
+        return result
+    if isinstance(result, Failure):
+        return error_of(result.reason, result.message)
+    return None

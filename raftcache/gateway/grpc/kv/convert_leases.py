@@ -1,0 +1,56 @@
+"""Leases and locks in protobuf: the rows that `convert.TRANSLATIONS` has for them."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftcache.statemachine.model.results import LeaseResult, LockResult, WriteResult
+from raftcache.statemachine.operations import (
+    GetLease,
+    GrantLease,
+    KeepAlive,
+    Lock,
+    ObserveLock,
+    Operation,
+    RevokeLease,
+)
+from raftcache.statemachine.tables.leases import token_of
+from raftcache.v1 import lease_pb2
+
+
+def _fill_grant(message: lease_pb2.GrantLeaseResponse, _: Operation, result: LeaseResult) -> None:
+    message.lease = result.lease
+
+
+def _fill_keep_alive(message: lease_pb2.KeepAliveResponse, _: Operation, result: LeaseResult) -> None:
+    message.ttl_ms = result.granted_ms
+
+
+def _fill_revoke(message: lease_pb2.RevokeLeaseResponse, _: Operation, result: WriteResult) -> None:
+    message.found = result.deleted
+
+
+def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: LeaseResult) -> None:
+    message.ttl_ms, message.granted_ttl_ms = result.left_ms, result.granted_ms
+    message.keys.extend(result.keys)
+
+
+def _fill_lock(
+    message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
+) -> None:
+    message.lease = result.claim
+    if result.holder:
+        holder = message.holder
+        holder.token, holder.lease = token_of(result.holder), result.holder
+        holder.value, holder.waiting = result.value, result.waiting
+        if result.claim == result.holder:
+            message.token = holder.token
+
+
+LEASE_ROWS: Final[list[tuple[type[Operation], Callable[[Any], Operation], Callable[[Any, Any, Any], None]]]] = [
+    (GrantLease, lambda asked: GrantLease(asked.key, asked.ttl_ms), _fill_grant),
+    (KeepAlive, lambda asked: KeepAlive(asked.lease), _fill_keep_alive),
+    (RevokeLease, lambda asked: RevokeLease(asked.lease), _fill_revoke),
+    (GetLease, lambda asked: GetLease(asked.lease), _fill_lease),
+    (Lock, lambda asked: Lock(asked.name, asked.ttl_ms, asked.value, asked.if_free), _fill_lock),
+    (ObserveLock, lambda asked: ObserveLock(asked.name, asked.lease, asked.wait_ms, asked.known_token), _fill_lock),
+]

@@ -1,0 +1,201 @@
+"""The most frequent requests, decoded by hand: a Get of a key, a Put of a key, a value and a fixed TTL, and batches of nothing but such puts.
+
+protobuf takes a microsecond to make an object for each put and to hand out its fields. What holds anything else, or is encoded in
+another way than the shortest, gives None here and is left to the library; so this file need not know the rest of the messages.
+
+Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.proto and types.proto.
+"""
+
+from typing import Final, NamedTuple
+
+from raftcache.catalog.namespaces import NAME_BYTES_MAX
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
+from raftcache.statemachine.operations import SessionStamp
+
+_KEY: Final = 0x0A
+_VALUE: Final = 0x12
+_TTL: Final = 0x50
+_STAMP: Final = 0x6A
+_OPERATION: Final = 0x0A
+_PUT: Final = 0x12
+_NAMESPACE: Final = b"\x9a\x02"
+
+
+class Puts(NamedTuple):
+    """The puts of a batch, by column. Numbers, not objects: of thousands of objects the garbage collector would want to know."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    sessions: list[int]
+    """With the next two columns the stamps: one for each put, or none at all."""
+    sequences: list[int]
+    first_unacked: list[int]
+    ttl_ms: int
+    """The same for all."""
+
+    def stamp(self, position: int) -> SessionStamp | None:
+        """Of one put."""
+        if not self.sessions:
+            return None
+        return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position])
+
+
+def split_namespace(data: bytes) -> tuple[bytes, str]:
+    """A request without the `namespace` that it seems to end in, and the name.
+
+    A value may end in such bytes too. Then the rest is cut short, and none of the functions below accepts it.
+    """
+    at = data.rfind(_NAMESPACE, -(NAME_BYTES_MAX + 3))
+    name = b"" if at < 0 else data[at + 3 :]
+    if name and data[at + 2] == len(name) and name.isascii():
+        return data[:at], name.decode()
+    return data, ""
+
+
+def plain_key(data: bytes) -> bytes | None:
+    """The key of a `GetRequest` that has nothing else."""
+    try:
+        if data[0] == _KEY:
+            size, at = _number(data, 1)
+            if size and at + size == len(data):
+                return data[at:]
+    except IndexError:
+        pass
+    return None
+
+
+def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
+    """Key, value, TTL and stamp of a `PutRequest` that has nothing else."""
+    try:
+        key_at, key_end, value_at, value_end = _put(data, 0, len(data))
+        if key_at < 0:
+            return None
+        stamp = None
+        ttl_ms, stamp_at = _ttl(data, value_end, len(data))
+        if stamp_at < len(data):
+            numbers = _stamp(data, stamp_at, len(data))
+            if not numbers[0]:
+                return None
+            stamp = SessionStamp(*numbers)
+        return data[key_at:key_end], data[value_at:value_end], ttl_ms, stamp
+    except IndexError:
+        return None
+
+
+def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
+    """Decodes a serialized `BatchRequest` that consists only of simple puts with one TTL, without the protobuf library.
+
+    Returns None if the request holds anything else, or more than `puts_max` puts. The caller then uses the general
+    parser.
+
+    Most batches hold puts of one size. The framing bytes around key and value then repeat, and are compared instead of
+    decoded.
+    """
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    sessions: list[int] = []
+    sequences: list[int] = []
+    first_unacked: list[int] = []
+    at, end = 0, len(data)
+    head = between = b""
+    key_at = key_end = value_at = value_end = size = ttl_ms = 0
+    try:
+        while at < end and len(keys) < puts_max:
+            # Compiled, slices are faster than `startswith`.
+            if not (head and data[at : at + key_at] == head and data[at + key_end : at + value_at] == between):
+                if data[at] != _OPERATION:
+                    return None
+                length, operation_at = _number(data, at + 1)
+                size = operation_at + length - at
+                if data[operation_at] != _PUT:
+                    return None
+                length, put_at = _number(data, operation_at + 1)
+                if put_at + length != at + size or at + size > end:
+                    return None
+                key_at, key_end, value_at, value_end = _put(data, put_at, at + size)
+                if key_at < 0:
+                    return None
+                key_at, key_end, value_at, value_end = key_at - at, key_end - at, value_at - at, value_end - at
+                # Without a value nothing tells a stamp from one that the next put may have in the same place.
+                head = data[at : at + key_at] if value_at < value_end else b""
+                between = data[at + key_end : at + value_at]
+            keys.append(data[at + key_at : at + key_end])
+            values.append(data[at + value_at : at + value_end])
+            own_ttl_ms, stamp_at = _ttl(data, at + value_end, at + size)
+            if at and own_ttl_ms != ttl_ms:
+                return None
+            ttl_ms = own_ttl_ms
+            if stamp_at < at + size:
+                session, sequence, first = _stamp(data, stamp_at, at + size)
+                if not session:
+                    return None
+                sessions.append(session)
+                sequences.append(sequence)
+                first_unacked.append(first)
+            at += size
+    except IndexError:
+        return None
+    if at != end or (sessions and len(sessions) != len(keys)):
+        return None
+    return Puts(keys, values, sessions, sequences, first_unacked, ttl_ms)
+
+
+def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
+    """Where key and value of the `PutRequest` in `data[at:end]` begin and end; -1 where it begins with anything else. What follows
+    the value is for the caller to look at. Raises: `IndexError`."""
+    if data[at] == _KEY:
+        size, key_at = _number(data, at + 1)
+        key_end = key_at + size
+        if size and key_end <= end:
+            if key_end == end or data[key_end] == _STAMP:
+                return key_at, key_end, key_end, key_end
+            if data[key_end] == _VALUE:
+                size, value_at = _number(data, key_end + 1)
+                if size and value_at + size <= end:
+                    return key_at, key_end, value_at, value_at + size
+    return -1, -1, -1, -1
+
+
+def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
+    """The `ttl_ms` that `data[at:end]` begins with, and where it ends; 0 and `at` where there is no valid one. Raises: `IndexError`."""
+    if at < end and data[at] == _TTL:
+        ttl_ms, behind = _number(data, at + 1)
+        if 0 < ttl_ms <= TTL_MS_MAX and behind <= end:
+            return ttl_ms, behind
+    return 0, at
+
+
+def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
+    """The numbers of the `stamp` in `data[at:end]`, tag included; a session of 0 where it is anything else. Raises: `IndexError`."""
+    if data[at] == _STAMP:
+        size, at = _number(data, at + 1)
+        if at + size == end and data[at] == 0x08:
+            session, at = _number(data, at + 1)
+            if data[at] == 0x10:
+                sequence, at = _number(data, at + 1)
+                if data[at] == 0x18:
+                    first_unacked, at = _number(data, at + 1)
+                    if at == end:
+                        return session, sequence, first_unacked
+    return 0, 0, 0
+
+
+def _number(data: bytes, at: int) -> tuple[int, int]:
+    """The number at `at`, and where it ends. Raises: `IndexError` where the data ends before, or the number is none of 64 bits."""
+    number = data[at]
+    if number < 0x80:
+        return number, at + 1
+    number &= 0x7F
+    shift = 7
+    while True:
+        at += 1
+        following = data[at]
+        number |= (following & 0x7F) << shift
+        if following < 0x80:
+            break
+        shift += 7
+        if shift > 63:
+            raise IndexError(at)
+    if number >> 64:
+        raise IndexError(at)
+    return number, at + 1

@@ -1,0 +1,100 @@
+"""The most frequent replies, encoded by hand: of a Get, and of a Put that returns no entry, alone and in a batch.
+
+protobuf takes a fifth of a get's CPU time for this: up to three objects and ten fields. The bytes are the same
+(`tests/gateway/grpc/kv/test_fast_encode.py` compares them): fields in the order of their numbers, each a tag and a number or bytes; zero
+and empty fields are left out.
+
+Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.proto and types.proto.
+"""
+
+from functools import lru_cache
+from typing import Final
+
+from raftcache.gateway.routes import Hint, Hints
+from raftcache.ids import Index, Revision, ShardId
+from raftcache.shard.request import Reply
+from raftcache.statemachine.operations import Get, GetResult, KeyEntry, Operation, Put, WriteResult
+
+_LAST: Final = tuple(bytes([number]) for number in range(0x80))
+_MORE: Final = tuple(bytes([number | 0x80]) for number in range(0x80))
+
+
+def plain_reply(operation: Operation, reply: Reply, hints: Hints) -> bytes | None:
+    """The serialised reply; None where it is not one of these two."""
+    result = reply.result
+    if type(result) is GetResult and type(operation) is Get:
+        header = _header_of_reads(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
+        return header if result.entry is None else header + _field(b"\x12", _entry(result.entry))
+    if type(result) is WriteResult and type(operation) is Put and result.previous is None and result.current is None:
+        header = _header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
+        return header + b"\x10\x01" if result.succeeded else header
+    return None
+
+
+def put_results(reply: Reply, revisions: range, hint: Hint | None) -> list[bytes]:
+    """Of puts that went together, each one's `results` of a `BatchResponse`. They differ by their revision alone."""
+    before = _number(b"\x08", reply.shard) + _number(b"\x10", reply.index) + b"\x18"
+    behind = _number(b"\x20", reply.age_ms) + _hint(hint)
+    results: list[bytes] = []
+    revision, end = revisions.start, revisions.stop
+    while revision < end:
+        # All that share the higher bits of the revision have one byte of their own.
+        higher = revision >> 7
+        stretch = range(revision, min(end, (higher + 1) << 7))
+        rest = varint(higher) if higher else b""
+        tail = rest + behind + b"\x10\x01"
+        head = b"\x0a" + varint(len(before) + 1 + len(rest) + len(behind)) + before
+        head = b"\x12" + varint(len(head) + 1 + len(tail)) + head
+        head = b"\x0a" + varint(len(head) + 1 + len(tail)) + head
+        own = _MORE if higher else _LAST
+        results += [head + own[number & 0x7F] + tail for number in stretch]
+        revision = stretch.stop
+    return results
+
+
+def varint(number: int) -> bytes:
+    """An unsigned number, seven bits to a byte, the lowest first."""
+    assert number >= 0, f"{number} is negative: no field of these is"
+    return _LAST[number] if number < 0x80 else _MORE[number & 0x7F] + varint(number >> 7)
+
+
+def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint: Hint | None) -> bytes:
+    """The field `header` of either."""
+    fields = _number(b"\x08", shard) + _number(b"\x10", index) + _number(b"\x18", revision) + _number(b"\x20", age_ms)
+    return _field(b"\x0a", fields + _hint(hint))
+
+
+def _hint(hint: Hint | None) -> bytes:
+    """The header's last fields."""
+    if hint is None:
+        return b""
+    address, epoch = hint
+    return (_field(b"\x2a", address.encode()) if address else b"") + _number(b"\x30", epoch)
+
+
+_header_of_reads = lru_cache(maxsize=64)(_header)
+"""Cached, because reads confirmed by one round have the same index and revision."""
+
+
+def _entry(entry: KeyEntry) -> bytes:
+    """A KeyEntry's fields."""
+    fields = _field(b"\x0a", entry.key)
+    if entry.value:
+        fields += _field(b"\x12", entry.value)
+    fields += (
+        _number(b"\x18", entry.version) + _number(b"\x20", entry.create_revision) + _number(b"\x28", entry.mod_revision)
+    )
+    fields += _number(b"\x30", entry.lease)
+    if entry.expiry_ms:
+        fields += (
+            _number(b"\x38", entry.expiry_ms) + _number(b"\x40", entry.ttl_ms) + _number(b"\x48", entry.sliding_ms)
+        )
+    return fields
+
+
+def _number(tag: bytes, number: int) -> bytes:
+    return tag + varint(number) if number else b""
+
+
+def _field(tag: bytes, data: bytes) -> bytes:
+    return tag + varint(len(data)) + data

@@ -1,0 +1,181 @@
+"""`DeleteRange` and `RandomKey`: calls that ask shards in several rounds.
+
+Each is a generator: it yields what to ask of which shards, is sent their results, and returns the answer. `RoundsCall` runs it.
+
+A range delete is many calls, joined by a token. The first notes the revision of each shard. Each further one lists the next keys of
+one shard, and proposes to remove those that existed at that revision. So a step may be repeated, at any node and however late: it
+never removes a key that was created after the first call.
+
+Caveat: as in `scan.py`, the shards are those of this node's shard map.
+"""
+
+from collections.abc import Callable, Generator
+from dataclasses import replace
+from random import Random
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import InvalidRequest
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.grpc.kv.convert import failure_of
+from raftcache.gateway.grpc.kv.scan import all_shards, client_shard
+from raftcache.gateway.grpc.server.handlers import Call, Refusal
+from raftcache.gateway.grpc.server.parsing import parse
+from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.ids import Revision, ShardId
+from raftcache.shard.request import Reply, Request
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import Access, DeleteMany, IncrementResult, Operation, PickKey, Scan, ScanResult
+from raftcache.v1 import kv_pb2
+
+STEP_KEYS_MAX: Final = 256
+STEP_BYTES_MAX: Final = 1 << 20
+"""Of one step, and so of one log entry's work. Values count, because each replica verifies a record before it removes it."""
+
+_TOKEN_HEAD = Struct(">BH")
+"""Version, count of unfinished shards. These follow, then the next key of the first."""
+_TOKEN_SHARD = Struct(">IQ")
+"""Shard, revision."""
+_TOKEN_VERSION: Final = 1
+
+Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
+
+
+def delete_range(gateway: Gateway, call: Call) -> Rounds:
+    """One call of a range delete. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`."""
+    request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.kv_limits
+    if not request.lo and not request.hi:
+        raise InvalidRequest(
+            "the range has neither start nor end; to delete every key, start at one zero byte", metadata={"field": "lo"}
+        )
+    keys_max = min(request.limit or STEP_KEYS_MAX, STEP_KEYS_MAX, limits.scan_entries_max)
+    bytes_max = min(STEP_BYTES_MAX, limits.scan_bytes_max)
+    scan = Scan(
+        request.lo, request.hi or None, keys_max, bytes_max, namespace=gateway.routes.namespace(request.namespace)
+    )
+    scan.check(limits)
+    gateway.authorizer.authorize(call.peer, call.method, [Access(scan.lo, scan.hi, reads=False, writes=True)])
+
+    if not request.token:
+        replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))
+        looks = {shard: page_of(replies[shard]) for shard in sorted(replies)}
+        return _step_done(0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b"")
+
+    shards, place = _decode_token(request.token)
+    shard, as_of = client_shard(gateway, shards[0][0]), shards[0][1]
+    replies = yield {shard: replace(scan, lo=max(place, scan.lo))}
+    page, deleted = page_of(replies[shard]), 0
+    keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
+    if keys:
+        replies = yield {shard: DeleteMany(keys, as_of, scan.namespace)}
+        result = replies[shard].result
+        assert isinstance(result, IncrementResult), f"a DeleteMany was answered by {result}"
+        deleted = result.value
+    return _step_done(deleted, shards if page.more else shards[1:], page.next_key)
+
+
+def random_key(gateway: Gateway, call: Call) -> Rounds:
+    """Any key of the namespace. Raises: as `delete_range`."""
+    request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
+    random = Random(gateway.clock.monotonic_ns())
+    pick = PickKey(random.getrandbits(64), gateway.routes.namespace(request.namespace))
+    pick.check(gateway.kv_limits)
+    gateway.authorize(call.peer, call.method, pick)
+    key = yield from draw_key(all_shards(gateway), pick, random)
+    return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
+
+
+def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
+    """Each shard picks a key; one shard is drawn, weighted by its number of keys. Empty if there is no key."""
+    replies = yield dict.fromkeys(shards, pick)
+    picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
+    while picks:
+        shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
+        # Where the key is expired the next live one stands in for it, and after the last comes the first.
+        for place in (picks.pop(shard).next_key, b""):
+            more = True
+            while more:
+                replies = yield {shard: Scan(place, limit=1, keys_only=True, namespace=pick.namespace)}
+                page = page_of(replies[shard])
+                if page.entries:
+                    return page.entries[0].key
+                more, place = page.more, page.next_key
+    return b""
+
+
+class RoundsCall:
+    """Runs the rounds of one call, until it has an answer or a shard fails. Is the `ReplySink` of its own requests."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        call: Call,
+        rounds: Rounds,
+        deadline_ns: int,
+        answer: Callable[[Call, bytes | Refusal], None],
+    ) -> None:
+        self._gateway = gateway
+        self._call = call
+        self._rounds = rounds
+        self._deadline_ns = deadline_ns
+        self._answer = answer
+        self._asked = 0
+        self._replies: dict[ShardId, Reply] = {}
+
+    def begin(self) -> None:
+        """Asks the first round. Raises: what the call is refused for."""
+        self._ask(next(self._rounds))
+
+    def deliver(self, replies: list[Reply]) -> None:
+        """Takes the shards' replies; goes on when all are there."""
+        self._replies.update({reply.token: reply for reply in replies})
+        if len(self._replies) < self._asked:
+            return
+        for reply in self._replies.values():
+            failure = failure_of(reply)
+            if failure is not None:
+                self._answer(self._call, refusal_of(failure, reply.shard))
+                return
+        try:
+            questions = self._rounds.send(self._replies)
+        except StopIteration as end:
+            self._answer(self._call, end.value)
+        else:
+            self._ask(questions)
+
+    def _ask(self, questions: dict[ShardId, Operation]) -> None:
+        self._asked, self._replies = len(questions), {}
+        traceparent = self._gateway.traceparent(self._call.peer)
+        requests = [
+            Request(shard, each, SHARD_WIDE, self._deadline_ns, shard, traceparent=traceparent)
+            for shard, each in questions.items()
+        ]
+        self._gateway.node.submit(requests, self)
+
+
+def page_of(reply: Reply) -> ScanResult:
+    """The result of a read of a range that has not failed."""
+    result = reply.result
+    assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
+    return result
+
+
+def _step_done(deleted: int, shards: list[tuple[ShardId, Revision]], place: bytes) -> bytes:
+    response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
+    if shards:
+        listed = [_TOKEN_SHARD.pack(shard, revision) for shard, revision in shards]
+        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards)), *listed, place])
+    return response.SerializeToString()
+
+
+def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
+    """The unfinished shards, and the next key of the first. Raises: `InvalidRequest`."""
+    if len(token) >= _TOKEN_HEAD.size:
+        version, count = _TOKEN_HEAD.unpack_from(token)
+        end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
+        if version == _TOKEN_VERSION and count and end <= len(token) <= end + KEY_BYTES_CEILING:
+            return list(_TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])), token[end:]
+    raise InvalidRequest(
+        "the token is not one that DeleteRange gave out: begin without it", metadata={"field": "token"}
+    )

@@ -1,0 +1,1 @@
+"""The Redis commands, one module for each group."""

@@ -1,0 +1,157 @@
+"""The cluster port: CLUSTER, MOVED and READONLY.
+
+MOVED is advice that saves a hop. Where it could lead astray, the command is forwarded as on the standalone port: during an election,
+when the leader is out of reach, and in the middle of a transaction.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
+from raftcache.gateway.redis.dispatch.client import Client
+from raftcache.gateway.redis.dispatch.multi_slot import Call, slots_of
+from raftcache.gateway.redis.execution.command_table import Command, Later
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
+from raftcache.gateway.redis.state.topology import Member, id_of
+from raftcache.shard.request import Consistency
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+
+_HASHED_BYTES_MAX: Final = 1 << 20
+"""The longest key whose slot CLUSTER KEYSLOT computes, which takes 4 ms. No key that long can be stored."""
+
+_DOWN: Final = "CLUSTERDOWN The cluster is down"
+
+
+def redirect(client: Client, call: Call) -> None:
+    """The gate of the port. Raises: `CommandError`."""
+    if not call.keys:
+        return
+    if len(call.keys) > 1 and len(slots_of([call])) > 1:
+        raise CommandError(CROSSSLOT)
+    front, transaction, slot = client.front, client.transaction, slot_of(call.keys[0])
+    topology, shard = front.topology, front.gateway.routes.slot_owners()[slot]
+    if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.held:
+        return
+    if transaction.queued or transaction.watched or front.relay.leads(shard):
+        return
+    leader = topology.leaders.get(shard)
+    if leader is not None and front.relay.reaches(leader.node):
+        raise CommandError(f"MOVED {slot} {leader.host}:{leader.port}")
+    if topology.is_cut_off():
+        raise CommandError(_DOWN)
+
+
+def _fresh(describe: Callable[[Client, list[Member]], object], client: Client, arguments: list[bytes]) -> object:
+    """Clients ask when a node has failed them. After a refusal they ask another one."""
+    topology = client.front.topology
+
+    def answer(done: Callable[[object], None]) -> None:
+        if topology.is_partial() and keyword(arguments[1]) != b"INFO":
+            done(CommandError(_DOWN))
+        else:
+            done(describe(client, list(topology.members.values())))
+
+    return Later(lambda done: topology.refresh(partial(answer, done)))
+
+
+def _with_replicas(master: Member, members: list[Member]) -> list[Member]:
+    return [master] + [each for each in members if each.master is master]
+
+
+def _slots(client: Client, members: list[Member]) -> object:
+    rows: dict[int, list[object]] = {}
+    for master in members:
+        nodes = [[each.host.encode(), each.port, each.id.encode(), {}] for each in _with_replicas(master, members)]
+        for first, last in master.ranges():
+            rows[first] = [first, last, *nodes]
+    return [rows[slot] for slot in sorted(rows)]
+
+
+def _shards(client: Client, members: list[Member]) -> object:
+    return [
+        {
+            b"slots": [slot for first, last in master.ranges() for slot in (first, last)],
+            b"nodes": [_attributes(each) for each in _with_replicas(master, members)],
+        }
+        for master in members
+        if master.master is None
+    ]
+
+
+def _attributes(member: Member) -> object:
+    return {
+        b"id": member.id.encode(),
+        b"port": member.port,
+        b"ip": member.host.encode(),
+        b"endpoint": member.host.encode(),
+        b"role": b"master" if member.master is None else b"replica",
+        b"replication-offset": 0,
+        b"health": b"online",
+    }
+
+
+def _nodes(client: Client, members: list[Member]) -> object:
+    table, lines = client.front.gateway.routes.table(), []
+    for each in members:
+        myself = "myself," if each.node == table.this_node else ""
+        role = "master -" if each.master is None else f"slave {each.master.id}"
+        slots = "".join([f" {first}-{last}" for first, last in each.ranges()])
+        lines.append(f"{each.id} {each.host}:{each.port}@0 {myself}{role} 0 0 {table.epoch} connected{slots}\n")
+    return verbatim("".join(lines), client.protocol)
+
+
+def _info(client: Client, members: list[Member]) -> object:
+    epoch = client.front.gateway.routes.table().epoch
+    assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
+    served = 0 if client.front.topology.is_cut_off() else assigned
+    fields = {
+        "state": "ok" if served == SLOT_COUNT else "fail",
+        "slots_assigned": assigned,
+        "slots_ok": served,
+        "slots_pfail": 0,
+        "slots_fail": assigned - served,
+        "known_nodes": len(members),
+        "size": len([each for each in members if each.shards]),
+        "current_epoch": epoch,
+        "my_epoch": epoch,
+    }
+    return verbatim("".join([f"cluster_{name}:{value}\r\n" for name, value in fields.items()]), client.protocol)
+
+
+def _key_slot(client: Client, arguments: list[bytes]) -> object:
+    if len(arguments[2]) > _HASHED_BYTES_MAX:
+        raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
+    return slot_of(arguments[2])
+
+
+def _my_id(client: Client, arguments: list[bytes]) -> object:
+    return id_of(client.front.gateway.routes.table().this_node).encode()
+
+
+def _read(consistency: Consistency, client: Client, arguments: list[bytes]) -> object:
+    client.consistency = consistency
+    return "OK"
+
+
+def _disabled(client: Client, arguments: list[bytes]) -> object:
+    raise CommandError("ERR This instance has cluster support disabled")
+
+
+COMMANDS: Final[list[Command]] = [
+    Command("cluster|slots", 2, "stale", serve=partial(_fresh, _slots)),
+    Command("cluster|shards", 2, "stale", serve=partial(_fresh, _shards)),
+    Command("cluster|nodes", 2, "stale", serve=partial(_fresh, _nodes)),
+    Command("cluster|info", 2, "stale", serve=partial(_fresh, _info)),
+    Command("cluster|myid", 2, "stale", serve=_my_id),
+    Command("cluster|keyslot", 3, "stale", serve=_key_slot),
+    Command("readonly", 1, "loading stale fast", serve=partial(_read, Consistency.STALE)),
+    Command("readwrite", 1, "loading stale fast", serve=partial(_read, Consistency.LINEARIZABLE)),
+    Command("asking", 1, "fast", serve=lambda client, _: "OK"),
+    *SLOT_COMMANDS,
+]
+
+DISABLED: Final[list[Command]] = [
+    Command(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
+]
+"""The same on the standalone port: by this error clients find out what they are talking to."""

@@ -1,0 +1,231 @@
+"""INFO, with the names and in the order of Redis 7.0. `redis-cli` takes the first field whose name contains the one that it looks for.
+
+Keys, bytes, expiries and evictions are asked of the shards. Every other field describes this node.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import secrets
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
+from raftcache.gateway.redis.dispatch.multi_shard import Errand, Rounds
+from raftcache.gateway.redis.execution.command_table import Command, Later
+from raftcache.gateway.redis.protocol.replies import text, verbatim
+from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.version import VERSION
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.dispatch.client import Client
+
+REDIS_VERSION: Final = "7.0.15"
+"""Clients choose their commands by the version that they are told, so it is the one whose replies the tests compare."""
+PATIENCE_MS: Final = 500
+"""Clients send INFO to connect. Without leaders they get it after this time, without the fields that come from the shards."""
+
+_DEFAULT_SECTIONS: Final[list[str]] = [
+    "server",
+    "clients",
+    "memory",
+    "persistence",
+    "stats",
+    "replication",
+    "cpu",
+    "errorstats",
+    "cluster",
+    "keyspace",
+]
+
+Fields = dict[str, object]
+
+
+class _Removals:
+    """Running totals of expired and evicted keys for INFO. They never fall, although a flush begins a new namespace
+    whose counts start at 0.
+    """
+
+    def __init__(self) -> None:
+        self.expired = 0
+        self.evicted = 0
+        self._seen: dict[int, KeyCounts] = {}
+        """What each database's namespace had when it was last counted."""
+
+    def update(self, database: int, counts: KeyCounts) -> None:
+        seen = self._seen.get(database)
+        if seen is None or seen.namespace < counts.namespace:
+            seen = self._seen[database] = KeyCounts(counts.namespace)
+        if seen.namespace == counts.namespace:
+            self.expired += max(0, counts.expired - seen.expired)
+            self.evicted += max(0, counts.evicted - seen.evicted)
+            seen.expired, seen.evicted = max(seen.expired, counts.expired), max(seen.evicted, counts.evicted)
+
+
+class Info:
+    """Answers INFO. There is one per node."""
+
+    def __init__(self) -> None:
+        self._run_id = secrets.token_hex(20)
+        self._removals = _Removals()
+        """The totals of expired and evicted keys for the standalone port. The cluster port has none, because it counts
+        the shards that the node leads, and those change."""
+        self._peak_bytes: dict[str, int] = {}
+        """The highest `used_memory` that was reported, by `Client.mode`."""
+
+    def command(self) -> Command:
+        """Returns the definition of INFO for the table of Redis commands."""
+        return Command("info", -1, "loading stale", serve=self._serve)
+
+    def _serve(self, client: Client, arguments: list[bytes]) -> object:
+        named = {text(argument).lower() for argument in arguments[1:]} or {"default"}
+        wanted = named | set(_DEFAULT_SECTIONS) if named & {"default", "all", "everything"} else set(named)
+        if named & {"all", "everything"}:
+            wanted.add("commandstats")
+        if not wanted & {"keyspace", "memory", "stats"}:
+            return self._reply(client, wanted, None)
+        # A client that asks for the counts by name would misread a reply without them.
+        insists = bool(named & {"keyspace", "memory"})
+        counts: dict[int, KeyCounts] = {}
+
+        def answer(done: Callable[[object], None], failure: object) -> None:
+            done(failure if failure and insists else self._reply(client, wanted, None if failure else counts))
+
+        count = partial(_count_databases, client, counts)
+        patience_ms = client.front.settings.deadline_ms if insists else PATIENCE_MS
+        return Later(lambda done: Errand(client, count, partial(answer, done), patience_ms).attempt())
+
+    def _reply(self, client: Client, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
+        """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
+        the shards were not asked or did not answer.
+        """
+        front, times = client.front, os.times()
+        sections: dict[str, Fields] = {
+            "Server": self._server(client),
+            "Clients": {
+                "connected_clients": len(front.connected),
+                "maxclients": front.clients.limits.connections_max,
+                "blocked_clients": 0,
+                "tracking_clients": 0,
+            },
+            "Memory": self._memory(client, counts) if "memory" in wanted else {},
+            "Persistence": {
+                "loading": 0,
+                "async_loading": 0,
+                "rdb_bgsave_in_progress": 0,
+                "aof_enabled": 1,
+                "aof_rewrite_in_progress": 0,
+            },
+            "Stats": self._stats(client, counts),
+            "Replication": {"role": "master", "connected_slaves": 0, "master_repl_offset": 0},
+            "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
+            "Commandstats": _commands(client) if "commandstats" in wanted else {},
+            "Errorstats": {f"errorstat_{text(name)}": f"count={count}" for name, count in front.stats.errors.items()},
+            "Cluster": {"cluster_enabled": int(client.mode == "cluster")},
+        }
+        if counts is not None:
+            sections["Keyspace"] = {
+                f"db{database}": f"keys={each.keys},expires={each.expiring},avg_ttl=0"
+                for database, each in counts.items()
+                if each.keys
+            }
+        shown = [
+            f"# {title}\r\n" + "".join([f"{name}:{value}\r\n" for name, value in fields.items()])
+            for title, fields in sections.items()
+            if title.lower() in wanted
+        ]
+        return verbatim("\r\n".join(shown), client.protocol)
+
+    def _server(self, client: Client) -> Fields:
+        clock, system = client.front.gateway.clock, os.uname()
+        uptime_s = (clock.monotonic_ns() - client.front.started_ns) // NS_PER_SECOND
+        return {
+            "redis_version": REDIS_VERSION,
+            "raftcache_version": VERSION,
+            "redis_mode": client.mode,
+            "os": f"{system.sysname} {system.release} {system.machine}",
+            "arch_bits": 64,
+            "process_id": os.getpid(),
+            "run_id": self._run_id,
+            "tcp_port": client.connection.local_address.rpartition(":")[2] or "0",
+            "server_time_usec": clock.wall_ms() * 1000,
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
+        }
+
+    def _memory(self, client: Client, counts: dict[int, KeyCounts] | None) -> Fields:
+        fields: Fields = {}
+        if counts is not None:
+            used_bytes = sum([each.used_bytes for each in counts.values()])
+            peak_bytes = self._peak_bytes[client.mode] = max(used_bytes, self._peak_bytes.get(client.mode, 0))
+            fields.update(_sized("used_memory", used_bytes))
+            fields.update(_sized("used_memory_rss", _resident_bytes()))
+            fields.update(_sized("used_memory_peak", peak_bytes))
+        bytes_max, policy = client.front.databases.limit_of(client.database)
+        fields.update(_sized("maxmemory", bytes_max))
+        fields["maxmemory_policy"] = policy
+        return fields
+
+    def _stats(self, client: Client, counts: dict[int, KeyCounts] | None) -> Fields:
+        front, stats = client.front, client.front.stats
+        fields: Fields = {
+            "total_connections_received": front.arrived,
+            "total_commands_processed": sum([each.calls for each in stats.commands.values()]),
+            "instantaneous_ops_per_sec": stats.calls_per_second(front.gateway.clock.monotonic_ns()),
+            "total_net_input_bytes": stats.input_bytes,
+            "total_net_output_bytes": stats.output_bytes,
+            "rejected_connections": stats.rejected_connections,
+        }
+        if counts is not None:
+            removals = _Removals() if client.mode == "cluster" else self._removals
+            for database, each in counts.items():
+                removals.update(database, each)
+            fields["expired_keys"], fields["evicted_keys"] = removals.expired, removals.evicted
+        rest: Fields = {
+            "evicted_clients": stats.evicted_clients,
+            "keyspace_hits": stats.hits,
+            "keyspace_misses": stats.misses,
+            "pubsub_channels": front.channels.subscribed_count(PLAIN),
+            "pubsub_patterns": front.channels.subscribed_count(PATTERN),
+            "pubsubshard_channels": front.channels.subscribed_count(SHARDED),
+            "total_error_replies": stats.error_replies,
+        }
+        return fields | rest
+
+
+def _count_databases(client: Client, counts: dict[int, KeyCounts]) -> Rounds:
+    counts.clear()
+    for database, namespace in list(client.front.databases.existing().items()):
+        replies = yield count_keys(client, namespace.number)
+        counts[database] = KeyCounts(namespace.number)
+        counts[database].add(replies)
+    return None
+
+
+def _commands(client: Client) -> Fields:
+    fields: Fields = {}
+    for method, each in client.front.stats.commands.items():
+        name, took_us = method.removeprefix("redis."), each.took_ns // 1000
+        if name != "unknown":
+            fields[f"cmdstat_{name}"] = (
+                f"calls={each.calls},usec={took_us},usec_per_call={took_us / each.calls:.2f},"
+                f"rejected_calls=0,failed_calls={each.failed_calls}"
+            )
+    return fields
+
+
+def _sized(name: str, size: int) -> Fields:
+    """Returns two INFO fields: `name` with `size` in bytes, and `name_human` with a readable form such as `1.50M`."""
+    unit = min(5, max(0, size.bit_length() - 1) // 10)
+    return {name: size, f"{name}_human": f"{size / (1 << 10 * unit):.2f}{'BKMGTP'[unit]}" if unit else f"{size}B"}
+
+
+def _resident_bytes() -> int:
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+    except OSError:
+        return 0

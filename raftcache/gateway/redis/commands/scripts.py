@@ -1,0 +1,260 @@
+"""EVAL, EVALSHA and SCRIPT.
+
+The client's node keeps the texts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader a script is one
+command of a job: the `interpreter` runs it, and its calls go to the job's view. Only their effect enters the log.
+
+A refusal that Redis does not have ends the script without effect, even inside `redis.pcall`.
+
+SCRIPT LOAD and FLUSH go to all nodes: behind a load balancer the EVALSHA that follows may come to any of them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import BatchTooLarge, RaftCacheError
+from raftcache.gateway.authorization import ALLOW_ALL
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
+from raftcache.gateway.redis.execution.command_table import Command, Later, integer
+from raftcache.gateway.redis.execution.slot_view import Unread, View
+from raftcache.gateway.redis.lua.interpreter import Interpreter, Script
+from raftcache.gateway.redis.protocol.replies import CommandError, Encoded, is_error, keyword, refusal, text
+from raftcache.gateway.redis.state.broadcast import Broadcast, at_once
+from raftcache.node.relay import Relay
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.dispatch.client import Client
+
+TEXTS_BYTES_MAX: Final = 32 << 20
+"""Some 25,000 scripts of 1 KiB. The least recently used go first; clients answer NOSCRIPT by sending the text."""
+TEXT_OVERHEAD_BYTES: Final = 256
+
+_NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+_FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
+
+
+class _Calls:
+    """Answers what a running script asks."""
+
+    def __init__(self, view: View, source: bytes, allowed: set[bytes] | None, *, writes: bool) -> None:
+        """`allowed`: the keys that it may use; None: all of the slot."""
+        self._view = view
+        self._source = source
+        self._allowed = allowed
+        self._writes = writes
+        self._refusal: RaftCacheError | None = None
+
+    def end(self, done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
+        """Calls `done` with the first refusal that one of the script's commands met, or with the script's `outcome` if
+        there was none.
+        """
+        done(self._refusal or outcome)
+
+    def answer(self, question: list[bytes]) -> list[bytes]:
+        """See `Script.answer`."""
+        if question[0] == b"missing":
+            self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(question[1])} in a script")
+            return []
+        if question[0] != b"call":
+            return [_sha1(self._source if question[0] == b"name" else question[1])]
+        if self._refusal is not None:
+            return []
+        try:
+            return [self._view.meter.encode(self._call(question[2:]), int(question[1]), kept=False)]
+        except RaftCacheError as refused:
+            self._refusal = refused
+            return []
+        except Unread:
+            return []
+
+    def _call(self, arguments: list[bytes]) -> object:
+        self._view.need([])
+        try:
+            self._check(arguments)
+        except CommandError as error:
+            return error
+        return self._view.call(arguments)
+
+    def _check(self, arguments: list[bytes]) -> None:
+        try:
+            command = self._view.table.find(arguments)
+        except CommandError as error:
+            name = text(arguments[0]).lower()
+            if name in UNSUPPORTED:
+                raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
+            if keyword(arguments[0]) in self._view.table.commands and not str(error).startswith("ERR wrong"):
+                raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
+            if str(error).startswith("ERR unknown"):
+                raise CommandError("ERR Unknown Redis command called from script") from None
+            raise CommandError("ERR Wrong number of args calling Redis command from script") from None
+        if "noscript" in command.flags:
+            raise CommandError("ERR This Redis command is not allowed from script")
+        if command.writes and not self._writes:
+            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        for key in command.keys(arguments):
+            if self._allowed is not None and key not in self._allowed:
+                raise refusal(f"NOPERM The script uses '{text(key)}', which is not among its KEYS")
+
+
+class Scripts:
+    """See the module. One per node."""
+
+    def __init__(self, gateway: Gateway, relay: Relay, interpreter: Interpreter) -> None:
+        self._gateway = gateway
+        self._interpreter = interpreter
+        self._texts: OrderedDict[bytes, bytes] = OrderedDict()
+        """By their SHA-1, the least recently used first."""
+        self._texts_bytes = 0
+        self._loads = Broadcast(gateway, relay, b"redis.script_load", at_once(self._keep))
+        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", at_once(self._forget))
+
+    def commands(self) -> list[Command]:
+        """For the front's table."""
+        writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
+        return [
+            Command("eval", -3, writing, run=self._eval, find_keys=_keys, rewrite=self._note_eval),
+            Command("eval_ro", -3, reading, run=self._eval, find_keys=_keys, rewrite=self._note_eval),
+            Command("evalsha", -3, writing, run=_unknown, find_keys=_keys, rewrite=self._with_text),
+            Command("evalsha_ro", -3, reading, run=_unknown, find_keys=_keys, rewrite=self._with_text),
+            Command("script|load", 3, "noscript stale", serve=self._load, rewrite=self._note_load),
+            Command("script|exists", -3, "noscript", serve=self._exists),
+            Command("script|flush", -2, "noscript", serve=self._flush),
+            Command("script|kill", 2, "noscript", serve=_kill),
+        ]
+
+    def _eval(self, view: View, arguments: list[bytes]) -> object:
+        keys = _keys(arguments)
+        code, flags = _without_shebang(arguments[1])
+        view.need(keys)
+        # The client's node has authorized only the declared keys.
+        allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
+        calls = _Calls(
+            view, arguments[1], allowed, writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags
+        )
+        request = [code, b"%d" % view.protocol, *arguments[2:]]
+
+        def start(done: Callable[[object], None]) -> None:
+            self._interpreter.run(
+                Script(request, view.sender, view.deadline_ns, calls.answer, partial(calls.end, done))
+            )
+
+        return Later(start)
+
+    # --- The texts ----------------------------------------------------------------------------------------------------
+
+    def _keep(self, source: bytes) -> bytes:
+        name = _sha1(source)
+        if name not in self._texts:
+            self._texts[name] = source
+            self._texts_bytes += len(source) + TEXT_OVERHEAD_BYTES
+        self._texts.move_to_end(name)
+        while self._texts_bytes > TEXTS_BYTES_MAX:
+            self._texts_bytes -= len(self._texts.popitem(last=False)[1]) + TEXT_OVERHEAD_BYTES
+        return name
+
+    def _forget(self, message: bytes) -> bytes:
+        self._texts, self._texts_bytes = OrderedDict(), 0
+        return b""
+
+    def _check_size(self, source: bytes) -> None:
+        if len(source) > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
+            raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
+
+    def _note_eval(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+        self._check_size(arguments[1])
+        self._keep(arguments[1])
+        return arguments
+
+    def _note_load(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+        self._check_size(arguments[2])
+        if client.transaction.open:
+            # An EVALSHA in the same MULTI needs the text when it is queued.
+            self._keep(arguments[2])
+        return arguments
+
+    def _with_text(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+        name = keyword(arguments[1]).lower()
+        if name in self._texts:
+            self._texts.move_to_end(name)
+            return [keyword(arguments[0]).replace(b"SHA", b""), self._texts[name], *arguments[2:]]
+        if client.transaction.open:
+            # The error belongs among the replies of EXEC.
+            return arguments
+        if len(name) == 40:
+            _keys(arguments)  # Redis checks their number first, if the name can be one.
+        raise CommandError(_NOSCRIPT)
+
+    def _load(self, client: Client, arguments: list[bytes]) -> object:
+        source = arguments[2]
+        request = [_without_shebang(source)[0]]
+        deadline_ns = self._gateway.clock.monotonic_ns() + client.front.settings.deadline_ms * NS_PER_MS
+
+        def compiled(done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
+            if not isinstance(outcome, Encoded) or is_error(outcome.data):
+                done(outcome)
+                return
+            try:
+                self._loads.ask(source, lambda _: done(_sha1(source)))
+            except RaftCacheError as error:
+                done(error)
+
+        def start(done: Callable[[object], None]) -> None:
+            self._interpreter.run(Script(request, client.id, deadline_ns, lambda _: [], partial(compiled, done)))
+
+        return Later(start)
+
+    def _exists(self, client: Client, arguments: list[bytes]) -> object:
+        return [int(keyword(name).lower() in self._texts) for name in arguments[2:]]
+
+    def _flush(self, client: Client, arguments: list[bytes]) -> object:
+        if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+            raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        return Later(lambda done: self._flushes.ask(b"", lambda _: done("OK")))
+
+
+def _unknown(view: View, arguments: list[bytes]) -> object:
+    raise CommandError(_NOSCRIPT)
+
+
+def _kill(client: Client, arguments: list[bytes]) -> object:
+    raise CommandError("NOTBUSY No scripts in execution right now.")
+
+
+def _keys(arguments: list[bytes]) -> list[bytes]:
+    count = integer(arguments[2])
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    if count > len(arguments) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    return arguments[3 : 3 + count]
+
+
+def _without_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
+    """The code, and the flags of a first line `#!lua flags=a,b`."""
+    if not source.startswith(b"#!"):
+        return source, []
+    line, newline, code = source.partition(b"\n")
+    if not newline or len(line) > 1024:
+        raise CommandError("ERR Invalid script shebang")
+    engine, *options = line.split()
+    if engine != b"#!lua":
+        raise CommandError(f"ERR Unexpected engine in script shebang: {text(engine)}")
+    flags: list[bytes] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise CommandError(f"ERR Unknown lua shebang option: {text(option)}")
+        flags += option.removeprefix(b"flags=").split(b",")
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise CommandError(f"ERR Unexpected flag in script shebang: {text(flag)}")
+    return newline + code, flags
+
+
+def _sha1(data: bytes) -> bytes:
+    return hashlib.sha1(data, usedforsecurity=False).hexdigest().encode()

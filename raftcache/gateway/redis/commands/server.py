@@ -1,0 +1,285 @@
+"""The commands about the connection and the server: what clients send when they connect, and what tools ask. INFO is in `info`."""
+
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.redis.commands.databases import DATABASES
+from raftcache.gateway.redis.commands.info import REDIS_VERSION
+from raftcache.gateway.redis.dispatch.client import Client
+from raftcache.gateway.redis.execution.command_table import Command, integer, wrong_arity
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.protocol.patterns import Pattern
+from raftcache.gateway.redis.protocol.replies import SYNTAX, CommandError, keyword, refusal, text, verbatim
+from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.statemachine.model.limits import KvLimits
+
+_PRINTABLE: Final = bytes(range(0x21, 0x7F))
+SETTING_PATTERN_BYTES_MAX: Final = 128
+"""CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
+
+# --- The connection ---------------------------------------------------------------------------------------------------
+
+
+def _hello(client: Client, arguments: list[bytes]) -> object:
+    protocol, name = client.protocol, client.name
+    if len(arguments) > 1:
+        protocol = integer(arguments[1], "ERR Protocol version is not an integer or out of range")
+        if protocol not in (2, 3):
+            raise CommandError("NOPROTO unsupported protocol version")
+    at = 2
+    while at < len(arguments):
+        option = keyword(arguments[at])
+        if option == b"AUTH" and at + 2 < len(arguments):
+            _auth(client, arguments[at : at + 3])
+            at += 3
+        elif option == b"SETNAME" and at + 1 < len(arguments):
+            name = _printable(arguments[at + 1], "Client names")
+            at += 2
+        else:
+            raise CommandError(f"ERR Syntax error in HELLO option '{text(arguments[at])}'")
+    client.protocol, client.name = protocol, name
+    return {
+        b"server": b"redis",
+        b"version": REDIS_VERSION.encode(),
+        b"proto": protocol,
+        b"id": client.id,
+        b"mode": client.mode.encode(),
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+def _auth(client: Client, arguments: list[bytes]) -> object:
+    """As a Redis without a password: its one user, `default`, takes any."""
+    if len(arguments) > 3:
+        raise CommandError(SYNTAX)
+    if len(arguments) == 2:
+        raise CommandError(
+            "ERR AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        )
+    if arguments[1] != b"default":
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+    return "OK"
+
+
+def _ping(caller: object, arguments: list[bytes]) -> object:
+    if len(arguments) > 2:
+        raise wrong_arity("ping")
+    return arguments[1] if len(arguments) == 2 else "PONG"
+
+
+def _ping_served(client: Client, arguments: list[bytes]) -> object:
+    reply = _ping(client, arguments)
+    return [b"pong", b"".join(arguments[1:])] if client.only_listens() else reply
+
+
+def _quit(client: Client, arguments: list[bytes]) -> object:
+    client.connection.quit()
+    return "OK"
+
+
+def _reset(client: Client, arguments: list[bytes]) -> object:
+    client.reset()
+    return "RESET"
+
+
+def _set_name(client: Client, arguments: list[bytes]) -> object:
+    client.name = _printable(arguments[2], "Client names")
+    return "OK"
+
+
+def _set_info(client: Client, arguments: list[bytes]) -> object:
+    attribute = keyword(arguments[2]).lower()
+    if attribute not in (b"lib-name", b"lib-ver"):
+        raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
+    client.library[attribute] = _printable(arguments[3], text(attribute))
+    return "OK"
+
+
+def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
+    if len(max(arguments, key=len)) > 1024:
+        raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
+
+
+def _printable(name: bytes, what: str) -> bytes:
+    if name.translate(None, _PRINTABLE):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def _no_evict(client: Client, arguments: list[bytes]) -> object:
+    """Accepted without effect: no client may take a node's memory."""
+    if keyword(arguments[2]) not in (b"ON", b"OFF"):
+        raise CommandError(SYNTAX)
+    return "OK"
+
+
+def _describe(client: Client) -> str:
+    connection, transaction, now_ns = client.connection, client.transaction, client.front.gateway.clock.monotonic_ns()
+    fields = {
+        "id": client.id,
+        "addr": connection.address,
+        "laddr": connection.local_address,
+        "fd": connection.descriptor,
+        "name": client.name.decode(),
+        "age": (now_ns - connection.born_ns) // NS_PER_SECOND,
+        "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
+        "flags": "x" if transaction.open else "P" if client.subscriptions else "N",
+        "db": client.database,
+        "sub": len(client.subscriptions.get(PLAIN, {})),
+        "psub": len(client.subscriptions.get(PATTERN, {})),
+        "ssub": len(client.subscriptions.get(SHARDED, {})),
+        "multi": len(transaction.queued) if transaction.open else -1,
+        "qbuf": connection.unparsed_bytes(),
+        "qbuf-free": 0,
+        "argv-mem": 0,
+        "multi-mem": transaction.held_bytes,
+        "rbs": 0,
+        "rbp": 0,
+        "obl": 0,
+        "oll": 0,
+        "omem": connection.buffered_bytes(),
+        "tot-mem": connection.held,
+        "events": "rw" if connection.buffered_bytes() else "r",
+        "cmd": client.last_command,
+        "user": "default",
+        "redir": -1,
+        "resp": client.protocol,
+        "lib-name": client.library.get(b"lib-name", b"").decode(),
+        "lib-ver": client.library.get(b"lib-ver", b"").decode(),
+    }
+    return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
+
+
+def _list(client: Client, arguments: list[bytes]) -> object:
+    clients, words = list(client.front.connected.values()), [keyword(word) for word in arguments[2:]]
+    if len(words) > 1 and words[0] == b"ID":
+        wanted = {integer(word, "ERR Invalid client ID") for word in words[1:]}
+        clients = [each for each in clients if each.id in wanted]
+    elif len(words) == 2 and words[0] == b"TYPE":
+        if words[1] not in (b"NORMAL", b"PUBSUB", b"MASTER", b"REPLICA", b"SLAVE"):
+            raise CommandError(f"ERR Unknown client type '{text(arguments[3])}'")
+        clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
+    elif words:
+        raise CommandError(SYNTAX)
+    return client.front.pacer.later(_described(clients, client.protocol))
+
+
+def _described(clients: list[Client], protocol: int) -> Steps:
+    lines = []
+    for each in clients:
+        lines.append(_describe(each))
+        yield
+    return verbatim("".join(lines), protocol)
+
+
+# --- The server -------------------------------------------------------------------------------------------------------
+
+
+def _config_get(client: Client, arguments: list[bytes]) -> object:
+    bytes_max, policy = client.front.databases.limit_of(client.database)
+    settings = {
+        "appendfsync": "always",
+        "appendonly": "yes",
+        "cluster-enabled": "yes" if client.mode == "cluster" else "no",
+        "databases": "1" if client.mode == "cluster" else str(DATABASES),
+        "maxmemory": str(bytes_max),
+        "maxmemory-policy": policy,
+        "maxclients": str(client.front.clients.limits.connections_max),
+        "notify-keyspace-events": client.front.keyspace.letters,
+        "proto-max-bulk-len": str(client.front.gateway.kv_limits.value_bytes_max),
+        "save": "",
+        "timeout": "0",
+    }
+    return client.front.pacer.later(_matching(settings, arguments[2:]))
+
+
+def _matching(settings: dict[str, str], globs: list[bytes]) -> Steps:
+    found: set[str] = set()
+    for glob in globs:
+        pattern = Pattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
+        found.update([name for name in settings if pattern.matches(name.encode())])
+        yield
+    return {name.encode(): value.encode() for name, value in settings.items() if name in found}
+
+
+def _time(now_ms: int) -> object:
+    return [b"%d" % (now_ms // 1000), b"%d" % (now_ms % 1000 * 1000)]
+
+
+def _wait(client: Client, arguments: list[bytes]) -> object:
+    """The followers that certainly have each answered write: with the leader, a majority."""
+    integer(arguments[1])
+    if integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
+        raise CommandError("ERR timeout is negative")
+    return min([len(shard.replica_nodes) // 2 for shard in client.front.gateway.routes.table().shards], default=0)
+
+
+def _row(command: Command) -> object:
+    first, last, step = command.positions
+    subcommands = [_row(each) for each in command.subcommands.values()]
+    return [command.name.encode(), command.arity, command.flags, first, last, step, [], [], [], subcommands]
+
+
+def _command_info(client: Client, arguments: list[bytes]) -> object:
+    commands = client.table.commands
+    names = [keyword(name) for name in arguments[2:]] or list(commands)
+    rows = {name: _row(commands[name]) for name in commands.keys() & names}
+    return [rows.get(name) for name in names]
+
+
+def _command_list(client: Client, arguments: list[bytes]) -> object:
+    return [name.lower() for name in client.table.commands]
+
+
+def _command_keys(client: Client, arguments: list[bytes]) -> object:
+    try:
+        command = client.table.find(arguments[2:])
+    except CommandError as error:
+        known = str(error).startswith("ERR wrong number")
+        problem = "number of arguments specified for command" if known else "command specified"
+        raise CommandError(f"ERR Invalid {problem}") from None
+    try:
+        keys = command.keys(arguments[2:])
+    except CommandError:
+        keys = []
+    if not keys and command.find_keys is None:
+        raise CommandError("ERR The command has no key arguments")
+    return keys
+
+
+_ANY_TIME: Final = "loading stale"
+_OWN: Final = "noscript loading stale"
+
+COMMANDS: Final[list[Command]] = [
+    Command("hello", -1, _OWN, check=_check_names, serve=_hello, in_multi="between"),
+    Command("auth", -2, _OWN, serve=_auth),
+    Command("ping", -1, "fast", run=_ping, serve=_ping_served),
+    Command("echo", 2, "fast", run=_ping, serve=_ping),
+    Command("quit", -1, _OWN, serve=_quit, in_multi="now"),
+    Command("reset", 1, _OWN, serve=_reset, in_multi="now"),
+    Command("client|id", 2, _OWN, serve=lambda client, _: client.id),
+    Command("client|getname", 2, _OWN, serve=lambda client, _: client.name or None),
+    Command("client|setname", 3, _OWN, check=_check_names, serve=_set_name),
+    Command("client|setinfo", 4, _OWN, check=_check_names, serve=_set_info),
+    Command("client|no-evict", 3, _OWN, serve=_no_evict),
+    Command("client|info", 2, _OWN, serve=lambda client, _: verbatim(_describe(client), client.protocol)),
+    Command("client|list", -2, _OWN, serve=_list),
+    Command("config|get", -3, _OWN, serve=_config_get),
+    Command(
+        "time",
+        1,
+        _ANY_TIME,
+        run=lambda view, _: _time(view.now_ms),
+        serve=lambda client, _: _time(client.front.gateway.clock.wall_ms()),
+    ),
+    Command("role", 1, _OWN, serve=lambda client, _: [b"master", 0, []]),
+    Command("wait", 3, "noscript", serve=_wait),
+    Command("command", -1, _ANY_TIME, serve=_command_info),
+    Command("command|info", -2, _ANY_TIME, serve=_command_info),
+    Command("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
+    Command("command|list", 2, _ANY_TIME, serve=_command_list),
+    Command("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
+    Command("command|getkeys", -4, _ANY_TIME, serve=_command_keys),
+]

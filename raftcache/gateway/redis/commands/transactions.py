@@ -1,0 +1,320 @@
+"""MULTI, EXEC and WATCH.
+
+Rules of this file:
+- EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused;
+- as in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all of its slot;
+- what the arguments alone decide is refused before any slot is written: when the command is queued, or at the start of EXEC;
+- WATCH notes a mark of each key, and EXEC compares it. An absent key has nothing to mark, so its mark is the shard's revision,
+  and the leader looks for the key in the history since then. If that is too short, EXEC aborts;
+- after a WATCH that failed where Redis' would not, EXEC does nothing: the client may not have waited for the error. If another attempt
+  may succeed, EXEC answers nil, as for a changed key. Otherwise it answers EXECABORT, so that the client does not retry for ever.
+
+Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both in flight beside the EXEC.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.dispatch.multi_slot import Call, SlotSizes, Spread
+from raftcache.gateway.redis.dispatch.slot_request import bytes_of
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, Command, Later
+from raftcache.gateway.redis.execution.limits import ReplyRoom, check_job
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
+from raftcache.gateway.redis.execution.slot_view import View
+from raftcache.gateway.redis.protocol.replies import (
+    CROSSSLOT,
+    CommandError,
+    Encoded,
+    array,
+    encode,
+    error_text,
+    keyword,
+    refusal,
+)
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations.optimistic_commit import mark_of
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.dispatch.client import Client
+
+QUEUED_BYTES_MAX: Final = 64 << 20
+"""As much as one command may have: 200,000 SETs of 100 bytes."""
+
+_OTHER_DATABASE: Final = "ERR the watched keys are in another database"
+
+
+class Transaction:
+    """What a client has watched and queued."""
+
+    def __init__(self) -> None:
+        self.open = False
+        """MULTI was called."""
+        self.queued: list[Call] = []
+        self.refused = False
+        """A command could not be queued."""
+        self.watched: dict[bytes, bytes] = {}
+        """Marks by key, all in `namespace`."""
+        self.namespace = ""
+        self.watch_failure: RaftCacheError | None = None
+        """Why a WATCH has failed."""
+        self.sizes = SlotSizes()
+        """The estimated size of the queued commands in each slot."""
+        self.divider = ""
+        """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
+        self.held_bytes = 0
+
+    def is_pending(self) -> bool:
+        """Returns whether the client has begun a transaction with WATCH or MULTI."""
+        return self.open or bool(self.watched) or self.watch_failure is not None
+
+    def why_not_atomic(self, *, with_watched: bool) -> str:
+        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
+        the slot of the watched keys counts too.
+        """
+        slots = self.sizes.slots()
+        if with_watched and self.watched:
+            slots.add(slot_of(next(iter(self.watched))))
+        if len(slots) > 1:
+            return CROSSSLOT
+        return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
+
+    def queue(self, call: Call) -> Steps:
+        """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
+        commands would be too large.
+        """
+        size = self.held_bytes + bytes_of(call.arguments)
+        if size > QUEUED_BYTES_MAX:
+            raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
+        self.held_bytes = size
+        if self.queued and self.queued[-1].command.in_multi == "between":
+            self.divider = self.divider or self.queued[-1].command.name
+        self.queued.append(call)
+        if call.command.serve is None:
+            yield from self.sizes.add(call)
+        return None
+
+
+def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheError) -> object:
+    """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
+    transaction, name = client.transaction, keyword(name)
+    if name == b"EXEC":
+        client.transaction = Transaction()
+        return _discarded(error)
+    if transaction.open:
+        transaction.refused = True
+    elif name == b"WATCH" and isinstance(error, RaftCacheError):
+        transaction.watch_failure = error
+    return error
+
+
+def _discarded(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
+    reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
+    return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
+
+
+def mark_calls(keys: list[bytes]) -> list[Call]:
+    """Calls whose replies are the marks of the keys."""
+    return [Call(_WATCH, [b"WATCH", key], [key]) for key in keys]
+
+
+class _Exec:
+    """An EXEC in progress. It runs in phases: commands on keys, then the others. Only a command like SELECT begins a second one."""
+
+    def __init__(self, client: Client, transaction: Transaction, done: Callable[[object], None]) -> None:
+        self._client = client
+        self._done = done
+        self._calls = transaction.queued
+        self._atomic = not transaction.why_not_atomic(with_watched=False)
+        self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
+        self._watched = transaction.watched
+        self._held_bytes = transaction.held_bytes
+        self._replies = [b""] * len(self._calls)
+        self._next = 0
+        """The first call of the next phase."""
+        self._others: deque[int] = deque()
+        client.hold(self._held_bytes)
+
+    def proceed(self) -> None:
+        """Goes on until something must be waited for."""
+        self._client.front.pacer.start(self._proceed())
+
+    def _proceed(self) -> Steps:
+        while self._others or self._watched or self._next < len(self._calls):
+            if self._others:
+                place = self._others.popleft()
+                self._client.serve(self._calls[place], partial(self._on_served, place))
+                return None
+            places: list[int] = []
+            yield from self._next_phase(places)
+            calls = mark_calls(list(self._watched)) + [self._calls[place] for place in places]
+            if calls:
+                spread = Spread(self._client, calls, partial(self._on_spread, places))
+                yield from spread.start(list(self._watched.values()))
+                return None
+        if len(self._replies) <= AT_ONCE_MAX:
+            self._finish(Encoded(array(self._replies)))
+        else:
+            self._client.front.pacer.run(array_in_steps(self._replies), self._finish)
+        return None
+
+    def _next_phase(self, places: list[int]) -> Steps:
+        """Sorts the next queued commands, up to and including one that divides the transaction into phases.
+
+        The indexes of commands on keys are appended to `places`, and those of all other commands to `_others`.
+        """
+        while self._next < len(self._calls):
+            command = self._calls[self._next].command
+            if command.serve is None:
+                places.append(self._next)
+            else:
+                self._others.append(self._next)
+            self._next += 1
+            if command.in_multi == "between":
+                break
+            yield
+        return None
+
+    def _on_spread(self, places: list[int], spread: Spread) -> None:
+        marks, replies = list(self._watched.values()), spread.replies
+        self._watched = {}
+        if spread.failure is not None and self._atomic:
+            self._finish(spread.failure)
+        elif replies[: len(marks)] != marks:
+            self._finish(_aborted(self._client))
+        else:
+            self._client.front.pacer.start(self._note_all(places, replies[len(marks) :]))
+
+    def _note_all(self, places: list[int], replies: list[bytes]) -> Steps:
+        for place, reply in zip(places, replies, strict=True):
+            self._note(place, reply)
+            yield
+        yield from self._proceed()
+        return None
+
+    def _on_served(self, place: int, reply: object) -> None:
+        self._note(place, encode(reply, self._client.protocol))
+        # Not at once: thousands of such commands would overflow the stack.
+        self._client.front.loop.call_soon(self.proceed)
+
+    def _note(self, place: int, reply: bytes) -> None:
+        if not self._client.connection.lost:
+            reply = self._replies[place] = self._room.fit(reply, wrote=self._calls[place].command.writes)
+            self._held_bytes += len(reply)
+            self._client.hold(len(reply))
+
+    def _finish(self, reply: object) -> None:
+        self._client.hold(-self._held_bytes)
+        self._done(reply)
+        _free(self._client, self._calls)
+
+
+def _free(client: Client, queued: list[Call]) -> None:
+    """Frees the commands of a transaction that is over. Those of a long one are freed over several turns of the event loop."""
+    if len(queued) > AT_ONCE_MAX:
+        client.front.pacer.start(clear_in_steps(queued))
+
+
+def _aborted(client: Client) -> object:
+    return None if client.protocol == 3 else Encoded(b"*-1\r\n")
+
+
+def _multi(client: Client, arguments: list[bytes]) -> object:
+    if client.transaction.open:
+        raise CommandError("ERR MULTI calls can not be nested")
+    client.transaction.open = True
+    return "OK"
+
+
+def _exec(client: Client, arguments: list[bytes]) -> object:
+    transaction = client.transaction
+    if not transaction.open:
+        raise CommandError("ERR EXEC without MULTI")
+    client.transaction = Transaction()
+    reply: object = None
+    try:
+        reply = _exec_or_abort(client, transaction)
+    finally:
+        if not isinstance(reply, Later):
+            _free(client, transaction.queued)
+    return reply
+
+
+def _exec_or_abort(client: Client, transaction: Transaction) -> object:
+    if transaction.refused:
+        raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+    failure = transaction.watch_failure
+    if isinstance(failure, (InvalidRequest, PermissionDenied)):
+        raise _discarded(failure, "a refused WATCH: ")
+    if failure is not None:
+        return _aborted(client)
+    if transaction.watched and transaction.namespace != client.namespace:
+        raise CommandError(_OTHER_DATABASE)
+    if transaction.watched or client.strict:
+        if reason := transaction.why_not_atomic(with_watched=True):
+            raise CommandError(reason)
+    elif transaction.why_not_atomic(with_watched=False):
+        try:
+            transaction.sizes.check(client.front.gateway.kv_limits)
+        except InvalidRequest as error:
+            raise _discarded(error) from None
+    return Later(lambda done: _Exec(client, transaction, done).proceed())
+
+
+def _discard(client: Client, arguments: list[bytes]) -> object:
+    if not client.transaction.open:
+        raise CommandError("ERR DISCARD without MULTI")
+    _free(client, client.transaction.queued)
+    return _unwatch(client, arguments)
+
+
+def _unwatch(client: Client, arguments: list[bytes]) -> object:
+    client.transaction = Transaction()
+    return "OK"
+
+
+def _watch(client: Client, arguments: list[bytes]) -> object:
+    transaction, keys = client.transaction, arguments[1:]
+    if transaction.open:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    if transaction.watched and transaction.namespace != client.namespace:
+        return on_rejected(client, arguments[0], refusal(_OTHER_DATABASE))
+    if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
+        return on_rejected(client, arguments[0], refusal(CROSSSLOT))
+    try:
+        check_job(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
+    except InvalidRequest as error:
+        return on_rejected(client, arguments[0], error)
+
+    def note(done: Callable[[object], None], spread: Spread) -> None:
+        if spread.failure is None:
+            transaction.namespace = client.namespace
+            transaction.held_bytes += 3 * bytes_of(keys)  # with marks and their table
+            for key, mark in zip(keys, spread.replies, strict=True):
+                transaction.watched.setdefault(key, mark)
+        else:
+            transaction.watch_failure = spread.failure
+        done(spread.failure or "OK")
+
+    return Later(lambda done: client.front.pacer.start(Spread(client, mark_calls(keys), partial(note, done)).start()))
+
+
+def _mark(view: View, arguments: list[bytes]) -> object:
+    entry = view.stored(arguments[1])
+    return view.revision if entry is None else mark_of(entry)
+
+
+_FLAGS: Final = "noscript loading stale fast"
+_WATCH: Final = Command("watch", -2, _FLAGS, ALL_KEYS, _mark, serve=_watch, in_multi="now")
+
+COMMANDS: Final[list[Command]] = [
+    Command("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
+    Command("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
+    Command("discard", 1, _FLAGS, serve=_discard, in_multi="now"),
+    Command("unwatch", 1, _FLAGS, serve=_unwatch),
+    _WATCH,
+]

@@ -1,0 +1,72 @@
+"""The queues in which writes wait for a sequence number of a session.
+
+All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later write acknowledges
+it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has two outlets, each with a session:
+
+- one for writes whose replies are always small, such as SET and INCR. Its session never fills;
+- one for all other writes. The larger their recent replies were, the fewer of them are in flight at once, down to one.
+
+In both, writes leave in the order in which they began.
+"""
+
+from bisect import insort
+from collections import deque
+from typing import Final
+
+from raftcache.gateway.redis.dispatch.slot_request import Session, Work
+from raftcache.ids import ShardId
+from raftcache.statemachine.model.limits import KvLimits
+
+SMALL_REPLY_BYTES_MAX: Final = 64
+"""The largest value in a reply that counts as small: room for any number."""
+IN_FLIGHT_BYTES_MAX: Final = 4 << 20
+"""No further write leaves an outlet that has so many bytes in flight. That is enough for several full log entries. The rest of a
+deep queue waits in the outlet, where it can still be refused without effect."""
+
+
+class Outlet:
+    """The queue of writes to one shard that wait for a sequence number of the session that deduplicates them."""
+
+    def __init__(self, shard: ShardId, limits: KvLimits) -> None:
+        self.shard = shard
+        self.session: Session | None = None
+        self.opening = False
+        """Whether a request for a new session is in flight."""
+        self.waiting: deque[Work] = deque()
+        """The writes without a sequence number, oldest first."""
+        self._limits = limits
+        self._reply_bytes = 0
+        """The size that the next reply is expected to have: the largest recent one."""
+
+    def add(self, work: Work) -> None:
+        """Queues a write in the order of start times, so that a retried write gets its old place."""
+        if self.waiting and work.begun_ns < self.waiting[-1].begun_ns:
+            insort(self.waiting, work, key=_begun_ns)
+        else:
+            self.waiting.append(work)
+
+    def take(self, session: Session) -> Work | None:
+        """Removes the oldest write, gives it the next sequence number of `session`, and returns it. Returns None if no
+        write waits or the session is full.
+        """
+        unacknowledged, limits = session.next - session.first_unacked, self._limits
+        if (
+            not self.waiting
+            or unacknowledged >= limits.session_window
+            or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
+            or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+        ):
+            return None
+        work = self.waiting.popleft()
+        session.number(work)
+        return work
+
+    def note_reply(self, size: int) -> None:
+        """Updates the expected reply size with a reply of `size` bytes. The estimate rises at once, and decays over
+        about a hundred small replies.
+        """
+        self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
+
+
+def _begun_ns(work: Work) -> int:
+    return work.begun_ns

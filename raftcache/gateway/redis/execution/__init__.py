@@ -1,0 +1,1 @@
+"""Runs the commands of one slot atomically at its leader."""

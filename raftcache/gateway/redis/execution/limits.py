@@ -1,0 +1,160 @@
+"""Limits on the memory and work of Redis commands, which apply to every command without code of its own. A job is the
+commands of one slot that its leader runs atomically.
+
+- `Command.checked_keys` limits the arguments that one step handles (`command_table.STEP_ARGUMENTS_MAX`).
+- `Meter` charges a job for the keys and bytes that its commands read, write and return. Commands reach keys only through a `View`,
+  and their replies are encoded only by the meter, so they cannot avoid it.
+- `ReplyRoom` limits a reply that is put together from several slots or commands.
+
+The limits of a job count keys and bytes, never time. So every leader refuses the same jobs, and a refusal is final.
+"""
+
+from typing import Final
+
+from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.protocol.replies import encode, encoded_bytes
+
+JOB_KEYS_MAX: Final = 5_000
+"""The maximum number of distinct keys that one job may read, and that it may change. Every replica applies the job's
+commit in one step."""
+JOB_ARGUMENTS_MAX: Final = 50_000
+"""The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step. That takes
+about a microsecond for each argument."""
+COPIED_BYTES_MAX: Final = 1 << 30
+"""The bytes of all values and replies that the commands of a job produce, also those that are overwritten later. Producing them
+takes about half a second, during which the other jobs of the slot wait."""
+SHORT_REPLY_BYTES_MAX: Final = 256
+"""A reply of this size is no longer than the error that would replace it."""
+
+
+class Meter:
+    """Counts the bytes that one job reads, writes and returns, and enforces the limits on them. A job is the Redis
+    commands of one slot that its leader runs atomically.
+
+    The job's memory is added to `Gateway.unfinished` until `close` is called.
+
+    `read`, `write` and `encode` raise `BatchTooLarge` if the job exceeds a per-job limit. They raise `Overloaded` if
+    the job is large and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is
+    kept for small requests.
+    """
+
+    def __init__(self, gateway: Gateway, request_bytes: int) -> None:
+        self._gateway = gateway
+        self._request_bytes = request_bytes
+        self._read_bytes = 0
+        self._written_bytes = 0
+        self._reply_bytes = 0
+        self._copied_bytes = 0
+        self.held_bytes = request_bytes
+        """What the job has added to `Gateway.unfinished`."""
+        gateway.unfinished.bytes += request_bytes
+
+    def read(self, size: int) -> None:
+        """Counts `size` bytes that were read from the shard. Call it before keeping them. Raises: `BatchTooLarge` or
+        `Overloaded` beyond a limit.
+        """
+        self._read_bytes += size
+        check_reply_bytes(self._read_bytes, self._gateway.settings.batch_reply_bytes_max)
+        self._hold()
+
+    def write(self, size: int, *, replaced: int) -> None:
+        """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier.
+
+        Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
+        """
+        self._written_bytes += size - replaced
+        if self._written_bytes > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
+            raise BatchTooLarge(
+                f"the commands on one slot write more than limits.transaction_bytes_max allows, {bytes_max} bytes"
+            )
+        self._copy(size)
+        self._hold()
+
+    def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
+        """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
+
+        `kept` is true for a reply that is held for the client, and false for one that only a script sees.
+
+        Raises: `BatchTooLarge` or `Overloaded` beyond a limit, before anything is encoded.
+        """
+        size = encoded_bytes(reply)
+        check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.settings.batch_reply_bytes_max)
+        self._copy(size)
+        if kept:
+            self._reply_bytes += size
+            self._hold()
+        return encode(reply, protocol)
+
+    def restart(self, *, keep_reads: bool) -> None:
+        """Resets the counts because the commands will run again. With `keep_reads`, the bytes that were read stay
+        counted.
+        """
+        self._written_bytes = self._reply_bytes = self._copied_bytes = 0
+        if not keep_reads:
+            self._read_bytes = 0
+        self._settle(self._request_bytes + self._read_bytes)
+
+    def close(self) -> None:
+        """Subtracts all bytes that this meter has added to `Gateway.unfinished`."""
+        self._settle(0)
+
+    def _copy(self, size: int) -> None:
+        self._copied_bytes += size
+        if self._copied_bytes > COPIED_BYTES_MAX:
+            raise BatchTooLarge(
+                f"the commands on one slot copy more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time"
+            )
+
+    def _hold(self) -> None:
+        gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
+        others_bytes = gateway.unfinished.bytes - self.held_bytes
+        if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.unfinished_bytes_max // 2:
+            raise Overloaded("other large requests hold half of limits.in_flight_bytes_max at the leader")
+        self._settle(size)
+
+    def _settle(self, size: int) -> None:
+        self._gateway.unfinished.bytes += size - self.held_bytes
+        self.held_bytes = size
+
+
+class ReplyRoom:
+    """Limits the total size of a reply that is assembled from many parts to `limits.batch_reply_bytes_max`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._size = 0
+
+    def fit(self, part: bytes, *, wrote: bool) -> bytes:
+        """Counts the encoded `part` and returns it, or returns an encoded error if it does not fit. Short parts always
+        fit.
+
+        `wrote` says that the part's command has taken effect; the error then does not claim that nothing happened.
+        """
+        if len(part) <= SHORT_REPLY_BYTES_MAX:
+            return part
+        if self._size + len(part) <= self._bytes_max:
+            self._size += len(part)
+            return part
+        reason = f"the whole reply exceeds limits.batch_reply_bytes_max, {self._bytes_max} bytes"
+        return encode(OutcomeUnknown(f"it was done, but {reason}") if wrote else BatchTooLarge(reason), 2)
+
+
+def check_reply_bytes(size: int, bytes_max: int) -> None:
+    """Raises `BatchTooLarge` if `size` bytes of values or replies exceed `bytes_max`, the value of
+    `limits.batch_reply_bytes_max`.
+    """
+    if size > bytes_max:
+        raise BatchTooLarge(
+            f"it reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
+        )
+
+
+def check_job(*, keys: int = 0, arguments: int = 0) -> None:
+    """Raises `BatchTooLarge` if the commands that run together on one slot have too many distinct keys or too many
+    arguments.
+    """
+    if keys > JOB_KEYS_MAX:
+        raise BatchTooLarge(f"a command, script or transaction may use {JOB_KEYS_MAX} keys of one slot: split it")
+    if arguments > JOB_ARGUMENTS_MAX:
+        raise BatchTooLarge(f"the commands on one slot may have {JOB_ARGUMENTS_MAX} arguments together: split them")

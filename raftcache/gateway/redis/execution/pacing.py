@@ -1,0 +1,110 @@
+"""Splits long work of the Redis ports into steps, so that no iteration (turn) of the event loop takes long.
+
+Work whose amount a client chooses is written as a generator that yields after each small step. `Pacer` runs it while the turn's time
+budget lasts, and goes on in later turns.
+"""
+
+from collections.abc import Callable, Generator
+from functools import partial
+from io import BytesIO
+from typing import Any, Final
+
+from raftcache.clock import Clock
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.redis.execution.command_table import Later
+from raftcache.gateway.redis.protocol.replies import CommandError, Encoded
+from raftcache.time_budget import SharedBudget
+
+Steps = Generator[None, None, object]
+"""Work that yields wherever it may pause, and returns its result."""
+
+AT_ONCE_MAX: Final = 256
+"""Work on so many arguments or replies takes about a millisecond at most, and is done in one step."""
+
+
+class Pacer:
+    """Runs generators (`Steps`) step by step. All share one time budget per event loop iteration, and continue in later
+    iterations when it is spent.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        call_soon: Callable[[Callable[[], None]], object],
+        on_bug: Callable[[Exception], None],
+        budget_ns: int,
+    ) -> None:
+        self._budget = SharedBudget(clock, call_soon, budget_ns)
+        self._on_bug = on_bug
+
+    def run(self, steps: Steps, done: Callable[[object], None]) -> None:
+        """Runs the generator `steps` to its end, over several event loop iterations if necessary.
+
+        It then calls `done` with the return value, or with the `CommandError` or `RaftCacheError` that the generator
+        raised.
+        """
+        result: object
+        try:
+            while not self._budget.spent():
+                next(steps)
+        except StopIteration as end:
+            result = end.value
+        except (CommandError, RaftCacheError) as refusal:
+            result = refusal
+        except Exception as error:  # noqa: BLE001 - the supervisor of paced work: a bug leaves no client waiting
+            self._on_bug(error)
+            result = RaftCacheError(BUG)
+        else:
+            self._budget.defer(partial(self.run, steps, done))
+            return
+        done(result)
+
+    def start(self, steps: Steps) -> None:
+        """Runs the generator `steps` like `run`, and discards its result or error."""
+        self.run(steps, _ignore)
+
+    def later(self, steps: Steps) -> Later:
+        """Returns a deferred reply. When it is started, it runs the generator `steps` and answers with its return
+        value.
+        """
+        return Later(partial(self.run, steps))
+
+    def call(self, step: Callable[[], None]) -> None:
+        """Calls the slow function `step` now if this event loop iteration has time left, and otherwise in a later
+        one.
+        """
+        if self._budget.spent():
+            self._budget.defer(step)
+        else:
+            step()
+
+
+def array_in_steps(replies: list[bytes]) -> Steps:
+    """Returns the `Encoded` array of encoded replies, and yields after every few. Joining 200,000 at once would take 50 ms."""
+    data = BytesIO()
+    data.write(b"*%d\r\n" % len(replies))
+    for at in range(0, len(replies), AT_ONCE_MAX):
+        data.writelines(replies[at : at + AT_ONCE_MAX])
+        yield
+    return Encoded(data.getvalue())
+
+
+def clear_in_steps(items: list[Any]) -> Steps:
+    """Empties `items` a few at a time, and yields in between so that the event loop can serve other clients. Freeing
+    200,000 queued commands at once would take 100 ms.
+    """
+    while items:
+        del items[-AT_ONCE_MAX:]
+        yield
+    return None
+
+
+def run_at_once(steps: Steps) -> None:
+    """Runs a generator to its end without a time budget. Use it only where the number of steps is known to be small."""
+    for _ in steps:
+        pass
+
+
+def _ignore(result: object) -> None:
+    pass

@@ -1,0 +1,147 @@
+"""Runs Lua scripts, one at a time, in a child process that starts with the first of them.
+
+Inside the node no time limit could hold: Lua's hooks do not interrupt a string pattern, a sort or the compiler. Lua 5.1 also has
+known crashes, and gets no more fixes. A process can be killed, and its end costs one script.
+
+    node ── text, protocol, number of keys, keys, arguments ──► process        (text alone: only compile it)
+         ◄── a question: `call`, `sha1`, `name` or `missing`; its answer ──►   (an empty answer: give up)
+         ◄── `reply`
+
+Each message is a packed list (`leader_call.pack`); those of the process have their length in front.
+
+The event loop spends about `SLICE_NS` on scripts, and then does its other work. Connections take turns, one script each, so a
+pipeline of slow scripts does not keep the process from other clients.
+"""
+
+import signal
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.clock import NS_PER_MS, Clock
+from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
+from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.redis.lua.child_process import Child
+from raftcache.gateway.redis.protocol.replies import Encoded
+from raftcache.time_budget import TimeBudget
+
+SLICE_NS: Final[int] = 2 * NS_PER_MS
+"""The loop's lag is to stay below 5 ms."""
+STUCK_NS: Final[int] = 1_000 * NS_PER_MS
+"""So long past its deadline a script is killed, whatever CPU time it has used."""
+EXIT_NO_MEMORY: Final = 3
+
+
+@dataclass(slots=True)
+class Script:
+    """One run of a script."""
+
+    request: list[bytes]
+    sender: int
+    """A number that identifies the client's connection. The scripts of different connections take turns."""
+    deadline_ns: int
+    """After this it does not begin, and is told to give up."""
+    answer: Callable[[list[bytes]], list[bytes]]
+    """Answers a question. A `RaftCacheError` ends the script."""
+    done: Callable[[Encoded | RaftCacheError], None]
+
+
+class Interpreter:
+    """See the module. One per node."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        schedule: Callable[[], None],
+        on_bug: Callable[[Exception], None],
+        *,
+        cpu_ms: int,
+        memory_bytes: int,
+        message_bytes_max: int,
+        turn_ns: int = SLICE_NS,
+    ) -> None:
+        """Creates the interpreter without starting its process.
+
+        It calls `schedule` when it needs a call of `turn`, whose time budget is `turn_ns` nanoseconds.
+        `message_bytes_max` limits what a script passes to a command or returns.
+        """
+        self._clock = clock
+        self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))
+        self._schedule = schedule
+        self._on_bug = on_bug
+        self._cpu_ms = cpu_ms
+        self._memory_bytes = memory_bytes
+        self._message_bytes_max = message_bytes_max
+        self._child: Child | None = None
+        self._scripts: OrderedDict[int, deque[Script]] = OrderedDict()
+        """The waiting scripts by client connection, in the order in which the connections are served. The limit on
+        waiting requests bounds their number."""
+        self._begun = False
+        """The process has the first of them."""
+
+    def run(self, script: Script) -> None:
+        """`script.done` is called once, by `turn`."""
+        self._scripts.setdefault(script.sender, deque()).append(script)
+        self._schedule()
+
+    def turn(self) -> None:
+        """Goes on with the scripts for one slice."""
+        if not self._scripts:
+            return
+        self._budget.restart()
+        while self._scripts:
+            sender, scripts = next(iter(self._scripts.items()))
+            try:
+                outcome = self._step(scripts[0], self._clock.monotonic_ns())
+            except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
+                process, self._child = self._child, None
+                outcome = self._explain(error, 0 if process is None else process.end())
+            if outcome is not None:
+                self._begun = False
+                script = scripts.popleft()
+                if scripts:
+                    self._scripts.move_to_end(sender)
+                else:
+                    del self._scripts[sender]
+                script.done(outcome)
+            if self._budget.spent():
+                break
+        if self._scripts:
+            self._schedule()
+
+    def _step(self, script: Script, now_ns: int) -> Encoded | RaftCacheError | None:
+        late = now_ns >= script.deadline_ns
+        if late and not self._begun:
+            return DeadlineExpired("the deadline passed while other scripts ran")
+        if now_ns >= script.deadline_ns + STUCK_NS:
+            raise DeadlineExpired("the process that runs scripts did not answer")
+        if self._child is None:
+            self._child = Child(
+                cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
+            )
+        if not self._begun:
+            self._begun = True
+            self._child.send(script.request)
+        message = self._child.receive()
+        if message is not None:
+            if message[0] == b"reply":
+                return DeadlineExpired("the deadline passed while the script ran") if late else Encoded(message[1])
+            self._child.send([] if late and message[0] == b"call" else script.answer(message))
+        return None
+
+    def _explain(self, error: Exception, status: int) -> RaftCacheError:
+        if isinstance(error, RaftCacheError):
+            return error
+        if not isinstance(error, OSError):
+            self._on_bug(error)
+            return RaftCacheError(BUG)
+        if status in (0, -signal.SIGKILL, -signal.SIGTERM):
+            return Unavailable(f"the process that runs scripts was killed, or cannot start: {error!r}")
+        if status == -signal.SIGPROF:
+            why = f"it used more than {self._cpu_ms} ms of CPU time (redis.script_cpu_ms)"
+        elif status == EXIT_NO_MEMORY:
+            why = f"it used more than {self._memory_bytes} bytes of memory (redis.script_memory_bytes)"
+        else:
+            why = f"Lua crashed with status {status}"
+        return InvalidRequest(f"the script was stopped and had no effect: {why}")

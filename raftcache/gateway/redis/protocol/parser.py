@@ -1,0 +1,215 @@
+"""From the bytes of a connection to commands, each a list of arguments.
+
+A size is checked when it is announced, and memory is taken only for bytes that have arrived. hiredis does neither: it is made for the
+replies of a trusted server. With the guards that it would need it is also slower than this code, compiled.
+"""
+
+import re
+from collections import deque
+from typing import Final
+
+from raftcache.gateway.redis.protocol.replies import CommandError, text
+
+LINE_BYTES_MAX: Final = 64 << 10
+"""Of an inline command; as in Redis."""
+ARGUMENTS_MAX: Final = 200_001
+"""The maximum number of arguments of one command, its name included. It allows an MSET of 100,000 keys."""
+COMMAND_BYTES_MAX: Final = 64 << 20
+ARGUMENT_BYTES_MAX: Final = 20 << 20
+"""The maximum size of one argument, which is copied in one step. It is above the largest value, so that a value that is
+merely too large gets an error on a connection that stays open."""
+STEP_ARGUMENTS: Final = 1024
+STEP_BYTES: Final = 1 << 20
+"""After so many arguments or bytes of one command, `Parser.next` returns, so that its caller can look at the time budget."""
+ARGUMENT_OVERHEAD_BYTES: Final = 48
+
+WRONG_PORT: Final = "this is raftcache's Redis port; gRPC is at listen.client, HTTP at listen.admin"
+
+_ARRAY: Final = 0x2A  # *
+_BULK: Final = 0x24  # $
+_INCOMPLETE: Final = -1
+_NEGATIVE: Final = re.compile(rb"\*-[1-9]\d{0,17}\r")
+_WORD: Final = re.compile(rb"""(?s)([^\s"']*)(?:"((?:\\.|[^"\\])*)"|'((?:\\'|(?!\\')[^'])*)')?(?:\s+|\Z)""")
+_ESCAPE: Final = re.compile(rb"(?s)\\(x[0-9a-fA-F]{2}|.)")
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+_LENGTH: Final = re.compile(rb".(0|[1-9]\d{0,17})\r")
+_HTTP: Final = re.compile(rb"(?i)host:|post |(?:GET|PRI|PUT|HEAD|OPTIONS) \S+ HTTP/\d")
+"""Ends the connection before the body: a web page can make a browser post commands to a loopback port."""
+
+
+class Parser:
+    """Of one connection."""
+
+    def __init__(self) -> None:
+        self.waiting_bytes = 0
+        """Of `_reads`."""
+        self._reads: deque[bytes] = deque()
+        self._buffer = b""
+        self._at = 0
+        self._arguments: list[bytes] = []
+        """Of the incomplete command, which lacks `_missing` more, and has `_size` bytes so far."""
+        self._missing = 0
+        self._size = 0
+        self._length = _INCOMPLETE
+        """Of the next argument, once it is announced."""
+
+    def feed(self, data: bytes) -> None:
+        """Takes one read of the socket, which is never empty."""
+        self._reads.append(data)
+        self.waiting_bytes += len(data)
+
+    def held_bytes(self) -> int:
+        """Memory of what has arrived and is not parsed to its end."""
+        return self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer) + self._size
+
+    def next(self) -> list[bytes] | None:
+        """Returns the next command, or None if more bytes must arrive first.
+
+        An empty list stands for an empty command, or for a step within a long one: call again.
+        Raises: `CommandError`, after which the connection must end.
+        """
+        if not self._missing:
+            if self._at == len(self._buffer):
+                self._buffer, self._at = b"", 0
+                if not self.waiting_bytes:
+                    return None
+                self._buffer = self._next_read()
+            first = self._buffer[self._at]
+            if first == 0x16:  # a handshake record
+                raise _malformed("this port has no TLS; tls.client_cert turns it on")
+            if first != _ARRAY:
+                line = self._line()
+                return None if line is None else _inline(line)
+            count = self._announced(_ARRAY, ARGUMENTS_MAX)
+            if count == _INCOMPLETE:
+                return None
+            self._missing = count
+        return self._read_arguments()
+
+    def _read_arguments(self) -> list[bytes] | None:
+        missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
+        while self._missing:
+            if self._missing <= missing_min or self._size > size_max:
+                return []
+            if self._length == _INCOMPLETE:
+                self._length = self._announced(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
+            if self._length == _INCOMPLETE:
+                return None
+            end = self._at + self._length
+            if end + 2 <= len(self._buffer):
+                self._arguments.append(self._buffer[self._at : end])
+            elif end + 2 <= len(self._buffer) + self.waiting_bytes:
+                self._arguments.append(self._take(self._length))
+                self._fill(2)
+                end = self._at
+            else:
+                return None
+            if not _ends_line(self._buffer, end):
+                raise _malformed("a bulk string does not end where it was announced to")
+            self._at = end + 2
+            self._size += self._length + ARGUMENT_OVERHEAD_BYTES
+            self._missing -= 1
+            self._length = _INCOMPLETE
+        arguments = self._arguments
+        self._arguments, self._size = [], 0
+        return arguments
+
+    def _announced(self, kind: int, most: int) -> int:
+        """Reads a line such as `$5`. The usual one, which is whole and valid, makes no object."""
+        buffer, at, length = self._buffer, self._at + 1, 0
+        last = len(buffer) - 2
+        while at < last and length <= most:
+            digit = buffer[at] - 0x30
+            if not 0 <= digit <= 9 or not (digit or length):
+                break
+            length = 10 * length + digit
+            at += 1
+        if 0 < length <= most and buffer[self._at] == kind and _ends_line(buffer, at):
+            self._at = at + 2
+            return length
+        line = self._line()
+        return _INCOMPLETE if line is None else _length_of(line, kind, most)
+
+    def _line(self) -> bytes | None:
+        while (end := self._buffer.find(b"\n", self._at, self._at + LINE_BYTES_MAX)) < 0:
+            size = len(self._buffer) - self._at
+            if size >= LINE_BYTES_MAX:
+                raise _malformed("too big inline request")
+            if not self._fill(size + 1):
+                return None
+        line = self._buffer[self._at : end]
+        self._at = end + 1
+        return line
+
+    def _take(self, size: int) -> bytes:
+        """Returns the next `size` bytes, which must have arrived. They are copied only once, however many reads they span."""
+        parts: list[bytes] = []
+        while True:
+            # Compiled code copies a slice even if it is the whole buffer.
+            whole = not self._at and len(self._buffer) <= size
+            parts.append(self._buffer if whole else self._buffer[self._at : self._at + size])
+            self._at += len(parts[-1])
+            size -= len(parts[-1])
+            if not size:
+                return b"".join(parts)
+            self._buffer, self._at = self._next_read(), 0
+
+    def _fill(self, size: int) -> bool:
+        """Makes the buffer hold `size` unread bytes, if they have arrived, and returns whether they have."""
+        lacking = size - (len(self._buffer) - self._at)
+        if lacking > self.waiting_bytes:
+            return False
+        if lacking > 0:
+            parts = [self._buffer[self._at :]]
+            while lacking > 0:
+                parts.append(self._next_read())
+                lacking -= len(parts[-1])
+            self._buffer, self._at = b"".join(parts), 0
+        return True
+
+    def _next_read(self) -> bytes:
+        data = self._reads.popleft()
+        self.waiting_bytes -= len(data)
+        return data
+
+
+def _ends_line(buffer: bytes, at: int) -> bool:
+    return buffer[at] == 0x0D and buffer[at + 1] == 0x0A
+
+
+def _length_of(line: bytes, kind: int, most: int) -> int:
+    if kind == _BULK and not line.startswith(b"$"):
+        raise _malformed(f"expected '$', got '{text(line[:1])}'")
+    if _NEGATIVE.fullmatch(line):
+        return 0
+    what = "bulk" if kind == _BULK else "multibulk"
+    if not _LENGTH.fullmatch(line):
+        raise _malformed(f"invalid {what} length")
+    length = int(line[1:])
+    if length > most:
+        raise _malformed(f"invalid {what} length (at most {most})")
+    return length
+
+
+def _inline(line: bytes) -> list[bytes]:
+    if _HTTP.match(line):
+        raise _malformed(WRONG_PORT)
+    line, at = line.strip(), 0
+    words: list[bytes] = []
+    while at < len(line):
+        word = _WORD.match(line, at)
+        if word is None:
+            raise _malformed("unbalanced quotes in request")
+        bare, double, single = word.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
+        at = word.end()
+    return words
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    code = escape[1]
+    return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
+
+
+def _malformed(what: str) -> CommandError:
+    return CommandError(f"ERR Protocol error: {what}")

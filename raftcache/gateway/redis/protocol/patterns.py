@@ -1,0 +1,63 @@
+r"""Redis' glob patterns: `*`, `?`, `[a-c]`, `[^a]`, and `\` before a byte that stands for itself.
+
+Each part between two stars is matched at its first occurrence and never again, so no pattern takes exponential time.
+"""
+
+import re
+from typing import Final
+
+from raftcache.gateway.redis.protocol.replies import refusal
+
+PATTERN_BYTES_MAX: Final = 1024
+"""The longest key, with every byte escaped."""
+
+_SPECIAL: Final = re.compile(rb"[*?\[\\]")
+_MEMBER: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.DOTALL)
+_TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTALL)
+
+
+def check_pattern(glob: bytes) -> None:
+    """Raises `InvalidRequest` if the glob pattern is longer than `PATTERN_BYTES_MAX` bytes."""
+    if len(glob) > PATTERN_BYTES_MAX:
+        raise refusal(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
+
+
+class Pattern:
+    """See the module."""
+
+    def __init__(self, glob: bytes) -> None:
+        """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is longer than `PATTERN_BYTES_MAX` bytes."""
+        check_pattern(glob)
+        self.glob = glob
+        self.prefix: bytes = prefix_of(glob)
+        parts = [b""]
+        for token in _TOKEN.finditer(glob):
+            if token[0] == b"*":
+                parts.append(b"")
+            elif token[0].startswith(b"["):
+                parts[-1] += _one_of(token[2], negated=bool(token[1]))
+            else:
+                parts[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
+        self.effort: int = 1 + max([len(part) for part in parts[1:]], default=0) // 32
+        """A match may take about so many times as long as a usual one: a part behind a star is tried at every byte."""
+        middle = b"".join([b"(?>.*?" + part + b")" for part in parts[1:-1] if part])
+        self._regex = re.compile(parts[0] + middle + (b".*" + parts[-1] if len(parts) > 1 else b""), re.DOTALL)
+
+    def matches(self, name: bytes) -> bool:
+        """Whether the whole name does."""
+        return self._regex.fullmatch(name) is not None
+
+
+def prefix_of(glob: bytes) -> bytes:
+    """Returns the literal start of a glob pattern, up to its first special character. Every matching name begins with
+    it.
+    """
+    return _SPECIAL.split(glob, maxsplit=1)[0]
+
+
+def _one_of(members: bytes, *, negated: bool) -> bytes:
+    ranges = [b"".join(groups) for groups in _MEMBER.findall(members)]
+    if not ranges:
+        return b"." if negated else b"(?!)"
+    listed = "".join([f"\\x{min(ends):02x}-\\x{max(ends):02x}" for ends in ranges])
+    return (b"[^" if negated else b"[") + listed.encode() + b"]"

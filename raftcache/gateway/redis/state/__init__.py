@@ -1,0 +1,1 @@
+"""What the Redis connections of a node share, and the state of one client."""

@@ -1,0 +1,90 @@
+"""The counters of a node's Redis ports that INFO reports. All count from the start of the process, and never fall."""
+
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.statemachine.operations import Delete, GetResult, KeyOperation, Put, Result, WriteResult
+
+ERROR_PREFIXES_MAX: Final = 128
+"""The maximum number of distinct error codes that are counted, because scripts can invent codes. Further ones count
+only in the total. Redis 7.4 has the same limit."""
+PREFIX_BYTES_MAX: Final = 32
+
+
+class CommandStats:
+    """The number of calls, the failures and the total duration of one Redis command, for INFO's `commandstats`."""
+
+    def __init__(self) -> None:
+        self.calls = 0
+        self.failed_calls = 0
+        self.took_ns = 0
+        """The sum of the times from the arrival of a call to its reply, waiting included."""
+
+
+class Stats:
+    """The counters of one node's Redis ports that INFO reports."""
+
+    def __init__(self) -> None:
+        self.hits = 0
+        """The number of keys that reading commands found. `misses` counts those that they did not find."""
+        self.misses = 0
+        self.input_bytes = 0
+        self.output_bytes = 0
+        self.rejected_connections = 0
+        self.evicted_clients = 0
+        self.error_replies = 0
+        self.errors: dict[bytes, int] = {}
+        """Error replies by their prefix."""
+        self.commands: dict[str, CommandStats] = {}
+        """The statistics of each command, by `Command.method`."""
+        self._second = 0
+        """The second of the monotonic clock in which the last call was answered."""
+        self._calls_in_second = 0
+        self._calls_in_second_before = 0
+
+    def count_calls(self, method: str, count: int, *, begun_ns: int, now_ns: int) -> None:
+        """Adds `count` answered calls of the Redis command `method` to the statistics.
+
+        Each call counts with the duration from `begun_ns` to `now_ns`, both monotonic times in nanoseconds.
+        """
+        command = self.commands.get(method)
+        if command is None:
+            command = self.commands[method] = CommandStats()
+        command.calls += count
+        command.took_ns += count * (now_ns - begun_ns)
+        self._advance(now_ns)
+        self._calls_in_second += count
+
+    def count_error(self, method: str, reply: bytes) -> None:
+        """Notes that a call, which `count_calls` has counted, was answered with the encoded error `reply`."""
+        self.commands[method].failed_calls += 1
+        self.error_replies += 1
+        prefix = reply[1:PREFIX_BYTES_MAX].partition(b" ")[0].rstrip()
+        if prefix in self.errors or (prefix.isalnum() and len(self.errors) < ERROR_PREFIXES_MAX):
+            self.errors[prefix] = self.errors.get(prefix, 0) + 1
+
+    def count_lookup(self, operation: KeyOperation, result: Result) -> None:
+        """Counts a keyspace hit or miss for a command that ran as one native operation. Writes count only if they
+        return the previous value.
+        """
+        if isinstance(result, GetResult):
+            found = result.entry is not None
+        elif isinstance(operation, (Put, Delete)) and operation.return_previous and isinstance(result, WriteResult):
+            found = result.previous is not None or result.current is not None
+        else:
+            return
+        if found:
+            self.hits += 1
+        else:
+            self.misses += 1
+
+    def calls_per_second(self, now_ns: int) -> int:
+        """Returns the number of calls that were answered in the last whole second."""
+        self._advance(now_ns)
+        return self._calls_in_second_before
+
+    def _advance(self, now_ns: int) -> None:
+        second = now_ns // NS_PER_SECOND
+        if second != self._second:
+            self._calls_in_second_before = self._calls_in_second if second == self._second + 1 else 0
+            self._second, self._calls_in_second = second, 0

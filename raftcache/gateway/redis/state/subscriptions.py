@@ -1,0 +1,281 @@
+"""Keeps the pub/sub subscriptions of this node's clients, and delivers published messages to them.
+
+Rules of this file:
+- messages do not pass the log. Each goes to all nodes, at most once, also that of a shard channel: so no subscription has to move
+  with a leader;
+- a publisher never waits for a subscriber. One that falls `BACKLOG_BYTES_MAX` behind is disconnected;
+- messages and keyspace events wait in one queue, and are delivered in steps (`pacing`), one pattern or subscriber at a time.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.gateway.redis.execution.leader_call import pack, unpack
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
+from raftcache.gateway.redis.protocol.patterns import Pattern, prefix_of
+from raftcache.gateway.redis.protocol.replies import encode
+from raftcache.gateway.redis.state.broadcast import Broadcast
+from raftcache.node.relay import Done
+
+if TYPE_CHECKING:
+    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.server import RedisFront
+
+# The kinds of subscriptions, by the letter with which their commands and replies begin.
+PLAIN: Final = b""
+PATTERN: Final = b"p"
+SHARDED: Final = b"s"
+
+KEYSPACE_PREFIX: Final = b"__key"
+BACKLOG_BYTES_MAX: Final = 32 << 20
+"""Redis' default `client-output-buffer-limit` for subscribers."""
+SUBSCRIPTION_BYTES: Final = 400
+"""A dictionary, and an entry in two others."""
+COMPILED_BYTES_PER_BYTE: Final = 32
+"""The memory of a compiled pattern, for each byte of its text."""
+DELIVERY_BYTES: Final = 1024
+"""The memory of a place in the queue, without the messages."""
+TOO_MANY: Final = b"too many"
+"""The answer to a survey whose names would not fit into a reply."""
+
+
+def pushed(parts: list[object], protocol: int) -> bytes:
+    """An array, which RESP3 marks as being no reply."""
+    data = encode(parts, protocol)
+    return b">" + data[1:] if protocol == 3 else data
+
+
+class Channels:
+    """See the module. One per node."""
+
+    def __init__(self, front: RedisFront) -> None:
+        self.keyspace_subscriptions = 0
+        """Those that begin with `KEYSPACE_PREFIX`."""
+        self._audiences: dict[bytes, dict[bytes, dict[Client, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
+        self._front = front
+        self._patterns: dict[int, dict[bytes, dict[bytes, Pattern]]] = {}
+        """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
+        channel is matched only against the patterns whose prefix it begins with."""
+        self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
+        """Deliveries with their bytes and callbacks. The first one is running."""
+        self._queued_bytes = 0
+        self._draining = False
+        self._messages = Broadcast(front.gateway, front.relay, b"redis.publish", self._on_messages)
+        self.surveys = Broadcast(front.gateway, front.relay, b"redis.channels", self.survey)
+
+    def subscribe(self, client: Client, kind: bytes, name: bytes) -> None:
+        """May be called again."""
+        if name in client.subscriptions.get(kind, {}):
+            return
+        if kind == PATTERN and name not in self._audiences[PATTERN]:
+            pattern = Pattern(name)
+            self._patterns.setdefault(len(pattern.prefix), {}).setdefault(pattern.prefix, {})[name] = pattern
+        client.subscriptions.setdefault(kind, {})[name] = None
+        self._audiences[kind].setdefault(name, {})[client] = None
+        self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
+        _hold(client, _bytes_of(kind, name))
+
+    def unsubscribe(self, client: Client, kind: bytes, name: bytes) -> None:
+        """Also from what it has not subscribed to."""
+        names = client.subscriptions.get(kind, {})
+        if name in names:
+            del names[name]
+            if not names:
+                del client.subscriptions[kind]
+            _hold(client, -_bytes_of(kind, name))
+            self._remove(client, kind, name)
+
+    def forget(self, client: Client) -> None:
+        """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
+        background.
+        """
+        if client.subscriptions:
+            subscriptions, client.subscriptions = client.subscriptions, {}
+            _hold(client, -client.subscriptions_bytes)
+            self._front.pacer.start(self._remove_all(client, subscriptions))
+
+    def _remove_all(self, client: Client, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
+        for kind, names in subscriptions.items():
+            for name in names:
+                self._remove(client, kind, name)
+                yield
+        return None
+
+    def _remove(self, client: Client, kind: bytes, name: bytes) -> None:
+        """Takes a subscription that has ended out of the tables, unless the client has subscribed again since."""
+        self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
+        audience = self._audiences[kind].get(name, {})
+        if client not in audience or name in client.subscriptions.get(kind, {}):
+            return
+        del audience[client]
+        if audience:
+            return
+        del self._audiences[kind][name]
+        if kind == PATTERN:
+            prefix = prefix_of(name)
+            by_prefix = self._patterns[len(prefix)]
+            del by_prefix[prefix][name]
+            if not by_prefix[prefix]:
+                del by_prefix[prefix]
+            if not by_prefix:
+                del self._patterns[len(prefix)]
+
+    def subscribed_count(self, kind: bytes) -> int:
+        """Returns how many channels or patterns of this kind have a subscriber on this node."""
+        return len(self._audiences[kind])
+
+    def survey(self, question: bytes, done: Done) -> None:
+        """Counts the subscribers of channels or patterns on this node, and calls `done` with the answer.
+
+        The question is a packed list of a kind, a pattern and, instead of it, names. The answer is `TOO_MANY`, or a packed list of
+        pages. Each page is a packed list in which names and their numbers of subscribers alternate.
+        """
+        self._front.pacer.run(self._survey(question), partial(_pass_on, done))
+
+    def _survey(self, question: bytes) -> Steps:
+        kind, glob, *names = unpack(question)
+        audiences, pattern = self._audiences[kind], Pattern(glob)
+        pages: list[bytes] = []
+        page: list[bytes] = []
+        size = 0
+        for name in list(dict.fromkeys(names) or audiences):
+            if names or pattern.matches(name):
+                page += [name, b"%d" % len(audiences.get(name, {}))]
+                size += len(name)
+            if size > self._front.gateway.settings.batch_reply_bytes_max:
+                return TOO_MANY
+            if len(page) >= AT_ONCE_MAX:
+                pages.append(pack(page))
+                page = []
+            yield
+        return pack([*pages, pack(page)])
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def publish(self, messages: list[bytes], done: Callable[[int], None]) -> None:
+        """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers. Each message
+        is a packed list of kind, channel and text.
+
+        Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.ask`.
+        """
+        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 4:
+            raise Overloaded(
+                "published messages wait for their delivery, and hold a quarter of limits.in_flight_bytes_max"
+            )
+        self._broadcast(messages, done)
+
+    def publish_unawaited(self, messages: list[bytes]) -> None:
+        """For a script, whose reply stands whatever becomes of them."""
+        with suppress(RaftCacheError):
+            self._broadcast(messages, lambda _: None)
+
+    def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
+        self._messages.ask(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
+
+    def _on_messages(self, messages: bytes, done: Done) -> None:
+        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 2:
+            reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
+            self._front.clients.on_refused("", "", reason)
+            done(Overloaded(reason))
+        else:
+            self.enqueue(self._deliver_all(messages), len(messages), partial(_pass_on, done))
+
+    def _deliver_all(self, messages: bytes) -> Steps:
+        receivers = [0]
+        for message in unpack(messages):
+            kind, channel, text = unpack(message)
+            yield from self.deliver(kind, channel, text, b"", receivers)
+        return b"%d" % receivers[0]
+
+    def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
+        """Queues a generator that delivers published messages. It runs after all earlier ones, and `done` gets its
+        result or error.
+
+        `size` is the memory of the messages in bytes, which is counted for as long as they are queued.
+        """
+        self._queue.append((delivery, size + DELIVERY_BYTES, done))
+        self._count_queued(size + DELIVERY_BYTES)
+        self._maybe_drain()
+
+    def _maybe_drain(self) -> None:
+        if self._queue and not self._draining:
+            self._draining = True
+            self._front.pacer.run(self._drain(), self._on_drained)
+
+    def _drain(self) -> Steps:
+        while self._queue:
+            result = yield from self._queue[0][0]
+            self._end_delivery(result)
+        return None
+
+    def _on_drained(self, error: object) -> None:
+        if error is not None and self._queue:
+            self._end_delivery(error)
+        self._draining = False
+        self._maybe_drain()
+
+    def _end_delivery(self, result: object) -> None:
+        _, size, done = self._queue.popleft()
+        self._count_queued(-size)
+        done(result)
+
+    def _count_queued(self, size: int) -> None:
+        self._queued_bytes += size
+        self._front.gateway.unfinished.bytes += size
+
+    def deliver(self, kind: bytes, channel: bytes, text: bytes, stem: bytes, receivers: list[int]) -> Steps:
+        """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
+
+        Pattern subscriptions get the message only if their pattern begins with `stem`.
+        """
+        yield from self._tell(kind, channel, [kind + b"message", channel, text], receivers)
+        for length in list(self._patterns) if kind == PLAIN else []:
+            if length > len(channel):
+                continue
+            for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
+                if pattern.glob.startswith(stem) and pattern.matches(channel):
+                    yield from self._tell(PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], receivers)
+                yield
+        yield
+        return None
+
+    def _tell(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
+        encoded: dict[int, bytes] = {}
+        for client in list(self._audiences[kind].get(name, {})):
+            connection = client.connection
+            if name not in client.subscriptions.get(kind, {}):
+                continue
+            if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
+                reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
+                client.front.clients.on_refused(connection.address, "", reason)
+                self.forget(client)
+                connection.abort()
+                continue
+            if client.protocol not in encoded:
+                encoded[client.protocol] = pushed(parts, client.protocol)
+            client.push(encoded[client.protocol])
+            receivers[0] += 1
+            yield
+        return None
+
+
+def _bytes_of(kind: bytes, name: bytes) -> int:
+    if kind == PATTERN:
+        return 3 * SUBSCRIPTION_BYTES + COMPILED_BYTES_PER_BYTE * len(name)
+    return SUBSCRIPTION_BYTES + len(name)
+
+
+def _hold(client: Client, size: int) -> None:
+    client.subscriptions_bytes += size
+    client.hold(size)
+
+
+def _pass_on(done: Done, result: object) -> None:
+    assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is no answer to another node"
+    done(result)

@@ -1,0 +1,281 @@
+"""TLS for the client port and the peer port: contexts from files, and errors that say which file and what to do.
+
+TLS 1.3, certificates on both sides. What a certificate proves:
+
+- on the client port: to the client, that the name it dialed is the node's (host name check); to the node, that the client
+  holds a certificate of the configured authority;
+- on the peer port: that the other side is a *node* of this deployment. The host name is not checked there: addresses are
+  hints, and the handshake compares cluster and node id. But the certificate must be good for a *server* too (extended key
+  usage), so that a client's certificate, issued by the same authority, does not open the peer port.
+
+Rules of this file:
+- a context is never changed once it is in use: a reload builds new ones, and new connections take them;
+- every error names the file, and the setting or command that mends it;
+- `cryptography` is imported by the functions that need it: a node without TLS starts without it, 40 ms sooner.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftcache.errors import ConfigError, Unauthenticated
+from raftcache.net.tls_alerts import TellingContext, why_not_connected
+from raftcache.net.tls_server import ServerContext, certificate_errors
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+
+@dataclass(slots=True, frozen=True)
+class TlsFiles:
+    """Paths of PEM files: a certificate chain, its key, and the authorities of the other side's certificates."""
+
+    certificate: Path
+    key: Path
+    authority: Path | None
+    """None: the other side needs no certificate."""
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """All files that there are."""
+        return tuple(path for path in (self.certificate, self.key, self.authority) if path is not None)
+
+
+@dataclass(slots=True, frozen=True)
+class PeerTls:
+    """Both ends of the peer port, from the same files."""
+
+    accept: ssl.SSLContext
+    dial: ssl.SSLContext
+    expires: datetime
+    """Of this node's certificate."""
+
+
+@dataclass(slots=True, frozen=True)
+class ClientPortTls:
+    """The client port's PEM files, read: every front can make of them what it needs."""
+
+    certificate_chain: bytes
+    private_key: bytes
+    client_authorities: bytes = b""
+    """Set: clients must show a certificate of one of these (mutual TLS)."""
+
+    def context(self, *protocols: str) -> ssl.SSLContext:
+        """For connections that speak one of `protocols` (ALPN), where any are named. Raises: `ConfigError`."""
+        context = ServerContext()
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        if protocols:
+            context.set_alpn_protocols(list(protocols))
+        try:
+            self._load_chain(context)
+            if self.client_authorities:
+                context.load_verify_locations(cadata=self.client_authorities.decode("ascii"))
+                context.verify_mode = ssl.CERT_REQUIRED
+        except (ssl.SSLError, UnicodeDecodeError) as error:
+            raise ConfigError(f"the certificates of the client port are refused by OpenSSL: {error}") from error
+        return context
+
+    def _load_chain(self, context: ssl.SSLContext) -> None:
+        # OpenSSL's binding reads chains and keys from files only. This one exists in memory alone.
+        file = os.memfd_create("client-port-certificate", os.MFD_CLOEXEC)
+        try:
+            with os.fdopen(file, "wb", closefd=False) as writer:
+                writer.write(self.private_key + b"\n" + self.certificate_chain)
+            context.load_cert_chain(f"/proc/self/fd/{file}")
+        finally:
+            os.close(file)
+
+
+NOTICE_SHARE = 5
+NOTICE_MAX = timedelta(days=30)
+"""A certificate is talked about in the last fifth of its life, 30 days at most. Who renews by machine does so a third before its
+end (cert-manager, ACME clients), and never hears of it."""
+
+
+@dataclass(slots=True, frozen=True)
+class Expiry:
+    """When a certificate ends."""
+
+    path: Path
+    subject: str
+    begins: datetime
+    ends: datetime
+
+    def notice(self, now: datetime) -> str:
+        """What to tell an operator; empty while there is time."""
+        left = self.ends - now
+        if left > min(NOTICE_MAX, (self.ends - self.begins) / NOTICE_SHARE):
+            return ""
+        state = (
+            f"expires in {left.days} days"
+            if left.days > 0
+            else "expires today"
+            if left > timedelta()
+            else "has expired"
+        )
+        return (
+            f"the certificate of {self.subject} ({self.path}) {state}, at {self.ends:%Y-%m-%d %H:%M} UTC: replace the file, "
+            "which the node then reads by itself"
+        )
+
+
+def first_to_expire(files: TlsFiles) -> Expiry:
+    """Of the node's own certificates and the last authority. Raises: `ConfigError`."""
+    found = [(files.certificate, each) for each in _certificates(files.certificate, "certificate chain")]
+    if files.authority is not None:
+        # An authority that is being replaced stays in the file until it ends; what it signed ends before, and is looked at itself.
+        last = max(_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
+        # First, because of equals the first is found: with an authority end all that it signed.
+        found.insert(0, (files.authority, last))
+    path, first = min(found, key=lambda each: each[1].not_valid_after_utc)
+    return Expiry(path, first.subject.rfc4514_string(), first.not_valid_before_utc, first.not_valid_after_utc)
+
+
+def peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
+    """Contexts for the peer port. Raises: `ConfigError` naming the file and what to do."""
+    certificate = check_files(files, now=now)
+    try:
+        good = _good_for_servers(certificate)
+    except certificate_errors() as error:
+        raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
+    if not good:
+        raise ConfigError(
+            f"{files.certificate} is a client's certificate (its extended key usage lacks serverAuth); a node needs one "
+            "for servers and clients: `raftcache certs node`"
+        )
+    accept = ServerContext()
+    dial = TellingContext(ssl.PROTOCOL_TLS_CLIENT)
+    dial.check_hostname = False  # addresses are hints: see above
+    for context in (accept, dial):
+        _configure(context, files)
+    # Peers reconnect seldom; tickets would only be more bytes in the first flight, and a way around a replaced authority.
+    accept.num_tickets = 0
+    return PeerTls(accept, dial, certificate.not_valid_after_utc)
+
+
+def client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
+    """What the client port shows. Raises: `ConfigError` naming the file and what to do."""
+    check_files(files, now=now)
+    authorities = b"" if files.authority is None else files.authority.read_bytes()
+    return ClientPortTls(files.certificate.read_bytes(), files.key.read_bytes(), authorities)
+
+
+def reason_of(error: BaseException) -> str:
+    """Why another node could not be dialed, or was lost."""
+    return why_not_connected(error, us="this node", them="the other node") or type(error).__name__
+
+
+def check_peer_certificate(certificate: bytes | None) -> None:
+    """The other side's certificate, whose chain OpenSSL has verified: is it a node's? Raises: `Unauthenticated`."""
+    from cryptography import x509
+
+    if not certificate:
+        raise Unauthenticated("the peer showed no certificate")
+    try:
+        good = _good_for_servers(x509.load_der_x509_certificate(certificate))
+    except certificate_errors() as error:
+        raise Unauthenticated(f"the peer showed a malformed certificate: {error}") from None
+    if not good:
+        raise Unauthenticated(
+            "the peer showed a client's certificate (its extended key usage lacks serverAuth); nodes need their own"
+        )
+
+
+def _good_for_servers(certificate: x509.Certificate) -> bool:
+    from cryptography import x509
+
+    try:
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return True  # RFC 5280 §4.2.1.12: without the extension a certificate is good for any purpose
+    oids = x509.oid.ExtendedKeyUsageOID
+    return oids.SERVER_AUTH in usages or oids.ANY_EXTENDED_KEY_USAGE in usages
+
+
+def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certificate:
+    """Everything that can be said before the first handshake fails. Returns the node's certificate.
+
+    Raises: `ConfigError` for a missing or unreadable file, a key that belongs to another certificate, a certificate that is
+    expired or not yet valid.
+    """
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+
+    now = now or datetime.now(UTC)
+    chain = _certificates(files.certificate, "certificate chain")
+    certificate = chain[0]
+    key_pem = _read(files.key, "private key")
+    try:
+        key = load_pem_private_key(key_pem, password=None)
+    except TypeError:
+        raise ConfigError(
+            f"{files.key} is encrypted; give a key without a passphrase, readable by the node only"
+        ) from None
+    except (ValueError, UnsupportedAlgorithm) as error:
+        raise ConfigError(f"{files.key} is not a private key in PEM form: {error}") from None
+    ours, theirs = (
+        public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        for public in (key.public_key(), certificate.public_key())
+    )
+    if ours != theirs:
+        raise ConfigError(f"{files.key} is not the key of {files.certificate}; set the pair that was issued together")
+    _check_validity(certificate, files.certificate, now)
+    if files.authority is not None:
+        authorities = _certificates(files.authority, "authorities")
+        # One that is good will do: the old one, or the next, stands beside it while certificates are moved from one to the other.
+        if not any(each.not_valid_before_utc <= now < each.not_valid_after_utc for each in authorities):
+            _check_validity(authorities[0], files.authority, now)
+    return certificate
+
+
+def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) -> None:
+    name = certificate.subject.rfc4514_string()
+    if now >= certificate.not_valid_after_utc:
+        raise ConfigError(
+            f"{path}: the certificate of {name} expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; "
+            "issue a new one (`raftcache certs node --force`); a node that runs takes it up by itself"
+        )
+    if now < certificate.not_valid_before_utc:
+        raise ConfigError(
+            f"{path}: the certificate of {name} is valid only from {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; "
+            f"it is {now:%Y-%m-%d %H:%M} here: check the clock"
+        )
+
+
+def _certificates(path: Path, what: str) -> list[x509.Certificate]:
+    from cryptography import x509
+
+    try:
+        return x509.load_pem_x509_certificates(_read(path, what))
+    except certificate_errors() as error:
+        raise ConfigError(f"{path} holds no certificate in PEM form ({what}): {error}") from None
+
+
+def _read(path: Path, what: str) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        raise ConfigError(
+            f"{path} ({what}) does not exist; correct the setting, or make it with `raftcache certs`"
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"{path} ({what}) cannot be read: {error.strerror}; check its owner and mode") from None
+
+
+def _configure(context: ssl.SSLContext, files: TlsFiles) -> None:
+    assert files.authority is not None, "nodes show each other certificates"
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    try:
+        context.load_cert_chain(files.certificate, files.key)
+    except ssl.SSLError as error:
+        raise ConfigError(f"{files.certificate} and {files.key} are refused by OpenSSL: {error.reason}") from None
+    try:
+        context.load_verify_locations(files.authority)
+    except ssl.SSLError as error:
+        raise ConfigError(f"{files.authority} is refused by OpenSSL: {error.reason}") from None
+    context.verify_mode = ssl.CERT_REQUIRED

@@ -1,0 +1,327 @@
+"""TLS for connections that come in: their handshakes, and what both sides are told when one fails.
+
+The event loop's own server drops a failed handshake without a word: the log has nothing, and the other side sees a closed
+connection. Here the node learns whose certificate it refused, and the other side gets OpenSSL's alert, which says why.
+
+Rules of this file:
+- the owner gets a connection when its handshake is done. At most `handshakes_max` are in progress and `WAITING_MAX` wait, so that
+  half-open connections use up neither files nor memory;
+- a handshake begins only when the first TLS record has arrived whole. Connections that send less cannot keep others out;
+- hosts share the places. The next handshake goes to the host with the fewest, and the host with the most waiting connections loses
+  one first. While connections wait, slow handshakes are cut off;
+- `context` may be replaced at any time: later connections see the new certificates, established ones stay;
+- established connections have no extra cost.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Self
+
+from raftcache.net.addresses import format_address
+from raftcache.net.tls_alerts import NOT_TLS, Handshake, TellingContext, alert_of
+
+SILENT_SECONDS = 10
+"""Who connects and says nothing stays in the kernel for about so long, beside the queue of those who speak."""
+CROWDED_SECONDS = 1.0
+"""For a handshake while others wait for its place. It takes one round trip (RFC 8446 §2), and a few ms of CPU time on each side."""
+WAITING_MAX = 16
+"""The maximum number of accepted connections whose handshake has not begun. Each holds one file descriptor."""
+ACCEPTS_PER_TURN = 16
+"""The maximum number of connections accepted in one event loop iteration. Each may begin a handshake, which takes about
+a millisecond of CPU time."""
+LOOK_SECONDS = 0.1
+"""The interval between two checks for slow handshakes and connections, while connections are waiting."""
+FAREWELL_SECONDS = 1.0
+"""For the other side to read why it was refused, and to hang up."""
+ACCEPT_RETRY_SECONDS = 1.0
+"""Until the next try when the kernel has no file or memory for another connection (asyncio's own server waits as long)."""
+
+OnRefused = Callable[[str, str, str], None]
+"""A handshake failed: the other side's address, whose certificate it showed (or that it showed none), and the reason."""
+
+_CERTIFICATE = 11
+"""RFC 8446 §4: the handshake message `certificate`."""
+_HANDSHAKE_RECORD = 22
+_RECORD_HEADER_BYTES = 5
+_RECORD_BYTES_MAX = 1 << 14
+"""RFC 8446 §5.1: a record's header has its type (1 byte), a version (2) and its length (2)."""
+
+
+class _Handshake(Handshake):
+    """The accepting side, which remembers whom it refuses."""
+
+    certificate = b""
+
+    def do_handshake(self) -> None:
+        try:
+            super().do_handshake()
+        except ssl.SSLError as error:
+            error.certificate = self.certificate  # type: ignore[attr-defined] # see `TlsServer`
+            raise
+        # Without this each record would be shown to `_on_message`: 10 us a call.
+        self.context = _ESTABLISHED
+
+
+class ServerContext(TellingContext):
+    """A server's context, whose handshakes keep the other side's certificate if they fail."""
+
+    sslobject_class = _Handshake
+
+    def __new__(cls) -> Self:
+        made = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
+        # OpenSSL forgets a certificate that it refuses. Python's hook for debugging is the one place where it can be seen.
+        made._msg_callback = _on_message  # type: ignore[attr-defined] # its documentation is its name
+        return made
+
+
+def _on_message(made: _Handshake, direction: str, version: int, content: int, kind: int, data: bytes) -> None:
+    del version, content
+    if direction == "read" and kind == _CERTIFICATE:
+        # RFC 8446 §4.4.2: type and length (4 bytes), a context with its length, the list's length (3), the first one's (3).
+        at = 4 + 1 + data[4] + 3
+        made.certificate = data[at + 3 : at + 3 + int.from_bytes(data[at : at + 3])]
+
+
+_ESTABLISHED = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+# Python shows a client's certificate only where the context had asked for one.
+_ESTABLISHED.verify_mode = ssl.CERT_REQUIRED
+
+
+@dataclass(slots=True, eq=False)
+class _Arrival:
+    """An accepted connection, until its handshake has ended."""
+
+    connection: socket.socket
+    address: tuple[str, int]
+    since: float
+    """When it was accepted, and later when its handshake began, by the event loop's clock."""
+    awaited_bytes: int = 0
+    """How many bytes must have arrived before its handshake begins; 0 once they have."""
+    refused: bool = False
+    """Whether the handshake has failed, and the peer is being told why."""
+
+
+class TlsServer:
+    """Accepts connections on sockets that listen; `make` makes the protocol of each whose handshake is done."""
+
+    def __init__(
+        self,
+        sockets: Sequence[socket.socket],
+        make: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext,
+        *,
+        handshakes_max: int,
+        handshake_seconds: float,
+        on_refused: OnRefused,
+        sheds: bool = False,
+    ) -> None:
+        """Starts accepting connections on `sockets`. Each handshake in progress holds two file descriptors.
+
+        `sheds` decides what happens when too many connections are ready for a handshake. If false, they stay in the
+        kernel's queue, which suits bursts of clients. If true, the excess is closed, so that no host has to wait in
+        that queue behind another.
+        """
+        self.context = context
+        self._sockets = sockets
+        self._make = make
+        self._handshakes_max = handshakes_max
+        self._handshake_seconds = handshake_seconds
+        self._on_refused = on_refused
+        self._sheds = sheds
+        self._loop = asyncio.get_running_loop()
+        self._waiting: list[_Arrival] = []
+        """The connections whose handshake has not begun, in the order of their arrival."""
+        self._handshakes: dict[asyncio.Task[None], _Arrival] = {}
+        self._looking = self._listening = self._closed = False
+        for listening in sockets:
+            listening.setblocking(False)
+            if hasattr(socket, "TCP_DEFER_ACCEPT"):  # Linux; a TLS client always speaks first
+                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
+        self._listen()
+
+    def close(self) -> None:
+        """Takes no more connections and cuts the handshakes in progress; established connections stay."""
+        self._closed = True
+        self._pause()
+        for listening in self._sockets:
+            listening.close()
+        for arrival in list(self._waiting):
+            self._drop(arrival)
+        for task in self._handshakes:
+            task.cancel()
+
+    def _listen(self) -> None:
+        if not (self._listening or self._closed):
+            self._listening = True
+            for listening in self._sockets:
+                self._loop.add_reader(listening, self._accept, listening)
+
+    def _pause(self) -> None:
+        if self._listening:
+            self._listening = False
+            for listening in self._sockets:
+                self._loop.remove_reader(listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(ACCEPTS_PER_TURN):
+            if len(self._waiting) >= WAITING_MAX and not self._drop_one():
+                self._pause()
+                return
+            try:
+                arrived, address = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                self._on_refused("", "", f"no connection can be accepted: {error.strerror}")
+                self._pause()
+                self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
+                return
+            arrived.setblocking(False)
+            self._waiting.append(_Arrival(arrived, address[:2], self._loop.time()))
+            self._peek(self._waiting[-1])
+
+    def _peek(self, arrival: _Arrival) -> None:
+        """Peeks at a new connection's bytes, and marks it ready for its handshake once the first TLS record is
+        complete. It drops the connection if the peer has hung up.
+        """
+        connection = arrival.connection
+        try:
+            data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
+        except OSError:  # Nothing has arrived, or the connection was reset. The latter shows at the next look.
+            data = b""
+        if len(data) < arrival.awaited_bytes:
+            # The kernel reports a socket with less than its low-water mark only if the other side has hung up.
+            self._drop(arrival)
+            return
+        needed = _first_record_bytes(data)
+        arrival.awaited_bytes = needed if len(data) < needed else 0
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, max(1, arrival.awaited_bytes))
+        if arrival.awaited_bytes:
+            self._loop.add_reader(connection.fileno(), self._peek, arrival)
+        else:
+            self._loop.remove_reader(connection.fileno())
+        self._begin_handshakes()
+
+    def _drop_one(self) -> bool:
+        """Closes a waiting connection of the host that has the most. Returns False if none may be closed."""
+        silent = [arrival for arrival in self._waiting if arrival.awaited_bytes]
+        # A few are normal, because a first record may take two packets.
+        candidates = silent if len(silent) >= WAITING_MAX // 2 else self._waiting if self._sheds else []
+        if candidates:
+            counts = Counter(arrival.address[0] for arrival in candidates)
+            self._drop(max(candidates, key=lambda arrival: counts[arrival.address[0]]))
+        return bool(candidates)
+
+    def _drop(self, arrival: _Arrival) -> None:
+        self._waiting.remove(arrival)
+        self._loop.remove_reader(arrival.connection.fileno())
+        arrival.connection.close()
+        self._listen()
+
+    def _begin_handshakes(self) -> None:
+        """Starts the handshakes of ready connections, up to `handshakes_max`, preferring hosts that have the fewest in
+        progress.
+
+        If ready connections are left waiting, it cancels the handshakes that have failed or are slow.
+        """
+        ready = [arrival for arrival in self._waiting if not arrival.awaited_bytes]
+        while ready and len(self._handshakes) < self._handshakes_max:
+            counts = Counter(arrival.address[0] for arrival in self._handshakes.values())
+            arrival = min(ready, key=lambda arrival: counts[arrival.address[0]])
+            ready.remove(arrival)
+            self._waiting.remove(arrival)
+            arrival.since = self._loop.time()
+            # No TaskGroup: a server has nobody who would wait for it. The tasks are named, held here, and end with `close`.
+            task = self._loop.create_task(self._shake_hands(arrival), name="tls-handshake")
+            self._handshakes[task] = arrival
+            task.add_done_callback(self._on_done)
+            self._listen()
+        for task, arrival in self._handshakes.items() if ready else ():
+            if arrival.refused or self._loop.time() - arrival.since >= CROWDED_SECONDS:
+                task.cancel()
+        if self._waiting and not self._looking:
+            self._looking = True
+            self._loop.call_later(LOOK_SECONDS, self._look)
+
+    def _look(self) -> None:
+        self._looking = False
+        for arrival in list(self._waiting):
+            if arrival.awaited_bytes and self._loop.time() - arrival.since >= self._handshake_seconds:
+                self._drop(arrival)
+        self._begin_handshakes()
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        del self._handshakes[task]
+        self._begin_handshakes()
+
+    async def _shake_hands(self, arrival: _Arrival) -> None:
+        # A second descriptor: the loop closes its own when the handshake fails, before the other side was told why.
+        with arrival.connection.dup() as door:
+            try:
+                await self._loop.connect_accepted_socket(
+                    self._make, arrival.connection, ssl=self.context, ssl_handshake_timeout=self._handshake_seconds
+                )
+            except ssl.SSLEOFError:
+                return
+            except ssl.SSLError as error:
+                arrival.refused = True
+                certificate = described(getattr(error, "certificate", b""))
+                self._on_refused(format_address(arrival.address), certificate, reason_of(error))
+                await self._say_why(door, alert_of(error))
+            except OSError:
+                return  # it hung up, or took too long
+
+    async def _say_why(self, door: socket.socket, alert: bytes) -> None:
+        try:
+            async with asyncio.timeout(FAREWELL_SECONDS):
+                await self._loop.sock_sendall(door, alert)
+                door.shutdown(socket.SHUT_WR)
+                # What it has sent is read and dropped: with bytes left unread, closing discards our alert on its way (RFC 1122 §4.2.2.13).
+                while await self._loop.sock_recv(door, 64 << 10):
+                    pass
+        except OSError:  # TimeoutError is one
+            return
+
+
+def _first_record_bytes(data: bytes) -> int:
+    """Returns how many bytes must arrive before OpenSSL can answer a connection that begins with `data`: the whole
+    first record, or only its header if it is not a TLS handshake.
+    """
+    size = int.from_bytes(data[3:_RECORD_HEADER_BYTES])
+    is_handshake = len(data) >= _RECORD_HEADER_BYTES and data[0] == _HANDSHAKE_RECORD and size <= _RECORD_BYTES_MAX
+    return _RECORD_HEADER_BYTES + size if is_handshake else _RECORD_HEADER_BYTES
+
+
+def reason_of(error: ssl.SSLError) -> str:
+    """Why a handshake failed, as seen from here: in OpenSSL's words where they say it."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message
+    if error.reason in NOT_TLS:
+        return "it does not speak TLS"
+    reason = (error.reason or str(error)).replace("_", " ").lower()
+    _, is_alert, theirs = reason.partition(" alert ")
+    return f"it refuses this node's certificate or TLS: {theirs}" if is_alert else reason
+
+
+def described(certificate: bytes) -> str:
+    """Whose certificate it is, and until when, for a line of the log."""
+    from cryptography import x509
+
+    if not certificate:
+        return "none"
+    try:
+        read = x509.load_der_x509_certificate(certificate)
+        return f"{read.subject.rfc4514_string()[:200]}, valid until {read.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+    except certificate_errors() as error:
+        return f"unreadable: {error}"
+
+
+def certificate_errors() -> tuple[type[Exception], ...]:
+    """What `cryptography` raises for a malformed certificate. It is stricter than OpenSSL, so a verified one may be malformed."""
+    from cryptography import x509
+
+    return ValueError, TypeError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType

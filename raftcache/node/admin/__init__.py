@@ -1,0 +1,1 @@
+"""The calls of operators, which any node answers for the whole cluster."""

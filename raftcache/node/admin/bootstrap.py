@@ -1,0 +1,194 @@
+"""Makes a cluster of fresh nodes: one of them writes the plan, and each carries it out.
+
+    identify the nodes ──► the plan, durable here ──► the other nodes become members ──► this node becomes one
+
+This node creates its replicas while the others do. It enters last, so that its being a member proves that all are.
+If a node dies on the way, the same call to any of the nodes continues with the same plan.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+from raftcache.catalog.changes.job_submit import with_op
+from raftcache.catalog.jobs import OPERATOR
+from raftcache.catalog.metadata import NAME_IT, Directory, first_directory
+from raftcache.catalog.node_identity import Identified
+from raftcache.catalog.restore import AWAITED
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.feature_level import NEWEST
+from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
+from raftcache.node.admin.peer_client import POLL_SECONDS, Questions, outcome_of
+from raftcache.node.node import Host
+from raftcache.shard.raft_groups.bootstrap import session_limits
+from raftcache.shard.rpc.answers import INIT_UNDER_WAY, unwrap
+from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT
+from raftcache.shard.settings import MS
+
+INIT_TIMEOUT_NS = 20_000 * MS
+"""For a node to answer, and the handful of syncs of its first replica."""
+INIT_SHARD_TIMEOUT_NS = 500 * MS
+"""For each further one: a dozen syncs, on a slow disk that its peers may share (seen: 150 ms)."""
+SHARDS_MIN = 8
+"""Of a cluster that picks their number: enough to spread over three to five nodes."""
+GROWTH_MAX = 8
+"""Cores that run no node yet count up to so many for each node: more shards would slow down the nodes that do run."""
+
+
+def pick_shards(members: Sequence[Identified]) -> int:
+    """A power of two that gives each node two shards to lead, and one to each core that may get a node later."""
+    cores = sum({member.entry.host_key: member.cores for member in members}.values())
+    wanted = max(SHARDS_MIN, 2 * len(members), min(cores, GROWTH_MAX * len(members)))
+    return min(1 << (wanted - 1).bit_length(), SHARDS_MAX)
+
+
+class NewCluster:
+    """See the module."""
+
+    def __init__(self, host: Host, questions: Questions) -> None:
+        self._host = host
+        self._questions = questions
+
+    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
+        """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
+
+        `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. With `for_restore` the
+        cluster refuses clients until a backup is restored into it.
+
+        The call is safe to repeat on any of the nodes, because each stores the plan durably. A repeated call continues
+        an interrupted one, or returns the id of the finished cluster.
+
+        Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
+        `Unavailable` or `OutcomeUnknown` if the call should be repeated.
+        """
+        host = self._host
+        if host.making is not None:
+            raise Unavailable("an init is in progress on this node; wait for it")
+        members = await self._first_members(peer_addresses)
+        plan = await self._plan_for(members, shards, for_restore=for_restore)
+        if host.making is not None:
+            raise Unavailable("an init is in progress on this node; wait for it")
+        host.making = plan.cluster
+        own_steps = host.init_steps(plan)
+        try:
+            payload = plan.encode()
+            give_up_ns = host.clock.monotonic_ns() + INIT_TIMEOUT_NS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
+            failures: list[RaftCacheError] = []
+
+            async def make(address: str) -> None:
+                try:
+                    await self._make_member(address, payload, give_up_ns)
+                except RaftCacheError as error:
+                    failures.append(error)
+
+            async def create_own_replicas() -> None:
+                try:
+                    for shard in plan.shards.values():
+                        if shard.on_node(host.node) and not failures:
+                            next(own_steps, None)
+                            await asyncio.sleep(0)
+                except RaftCacheError as error:
+                    failures.append(error)
+
+            async with asyncio.TaskGroup() as group:
+                for node, member in members.items():
+                    if node != host.node:
+                        # At the address where it answered just now: the plan may be older than its present port.
+                        group.create_task(make(member.entry.peer_address), name=f"init of {node}")
+                group.create_task(create_own_replicas(), name="own replicas")
+            if failures:
+                raise failures[0]
+        except BaseException:
+            with suppress(Unavailable, StopIteration):
+                own_steps.throw(Unavailable("the init was given up"))
+            raise
+        else:
+            unwrap(await outcome_of(partial(host.finish_init, own_steps)))
+        finally:
+            host.making = None
+        return plan.cluster
+
+    async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
+        """Has the node carry the plan out. Where an earlier call is still at work, waits for its end and asks again."""
+        clock = self._host.clock
+        while True:
+            try:
+                await self._questions.ask_address(address, KIND_INIT, payload, give_up_ns - clock.monotonic_ns())
+            except Unavailable as refusal:
+                if refusal.metadata != INIT_UNDER_WAY or clock.monotonic_ns() >= give_up_ns:
+                    raise
+                await asyncio.sleep(POLL_SECONDS)
+            else:
+                return
+
+    async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, Identified]:
+        """The nodes at the addresses, this node, and their siblings. Raises: `InvalidRequest` where two addresses lead to one node."""
+        members: dict[NodeId, Identified] = {}
+        for address in peer_addresses:
+            found = await self._questions.identify(address)
+            twin = members.get(found.entry.node)
+            if twin is not None:
+                raise InvalidRequest(
+                    f"{twin.address} and {address} lead to the same node {found.entry.node}: name each node once"
+                )
+            members[found.entry.node] = found
+        own = self._host.entry
+        members.setdefault(
+            own.node, Identified(own.peer_address, own, self._host.cluster, NEWEST, cores=self._host.surroundings.cores)
+        )
+        for address in [*self._host.siblings, *(each for member in members.values() for each in member.siblings)]:
+            found = await self._questions.identify(address)
+            members.setdefault(found.entry.node, found)
+        return members
+
+    async def _plan_for(self, members: dict[NodeId, Identified], shards: int, *, for_restore: bool) -> Directory:
+        """The plan that these nodes have begun to carry out, or else a new one, durable here.
+
+        Raises: `PreconditionFailed` where a node belongs to another cluster than the one that is made of exactly these nodes.
+        """
+        host = self._host
+        made = {member.cluster: member for member in members.values() if member.cluster is not None}
+        if len(made) > 1:
+            where = ", ".join(f"{member.address} to {cluster}" for cluster, member in sorted(made.items()))
+            raise PreconditionFailed(f"these nodes belong to different clusters ({where}): leave some out")
+        plan = host.load_plan()
+        for cluster, member in made.items():
+            if plan is None or plan.cluster != cluster:
+                plan = await self._plan_of(member)
+            if plan is None or plan.cluster != cluster or set(plan.nodes) != set(members):
+                raise PreconditionFailed(
+                    f"the node at {member.address} belongs to cluster {cluster} already: "
+                    "start it on an empty data directory, or leave it out"
+                )
+        if plan is not None and set(plan.nodes) == set(members):
+            if shards in (0, len(plan.shards) - 1) and plan.restoring == for_restore:
+                return plan
+            if made and plan.restoring != for_restore:
+                raise PreconditionFailed(
+                    f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: ask for the same"
+                )
+            if made:
+                raise PreconditionFailed(
+                    f"an init of these nodes with {len(plan.shards) - 1} shards is under way: ask for as many"
+                )
+        names: dict[str, str] = {}
+        for member in members.values():
+            if (twin := names.setdefault(member.entry.name, member.address)) != member.address:
+                raise InvalidRequest(
+                    f"the nodes at {twin} and {member.address} are both named {member.entry.name}: {NAME_IT}"
+                )
+        entries = [member.entry for member in members.values()]
+        level = min(member.feature_level for member in members.values())
+        cluster = ClusterId(host.surroundings.random.getrandbits(62) + 1)
+        shards = shards or pick_shards(list(members.values()))
+        plan = first_directory(cluster, entries, shards, session_limits(host.surroundings.limits), feature_level=level)
+        if for_restore:
+            plan = with_op(plan, AWAITED, OPERATOR, host.clock.wall_ms())
+        host.save_plan(plan)
+        return plan
+
+    async def _plan_of(self, member: Identified) -> Directory | None:
+        answer = await self._questions.ask_address(member.entry.peer_address, KIND_IDENTIFY, b'{"plan":true}')
+        plan: str = answer.get("plan", "")
+        return Directory.decode(plan.encode(), 1) if plan else None

@@ -1,0 +1,57 @@
+"""What `raftcache status` says about failure domains: labels that are missing, and shards that depend on one zone, rack or host."""
+
+from collections.abc import Iterator
+
+from raftcache.catalog.jobs import names
+from raftcache.catalog.metadata import Directory, NodeState, spans
+from raftcache.catalog.placement import Site, unlabelled
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.findings import Finding
+
+
+def staying_sites(directory: Directory) -> dict[NodeId, Site]:
+    """Returns the labels of the nodes that are not leaving the cluster."""
+    return {node: listed.site for node, listed in directory.nodes.items() if listed.state is not NodeState.LEAVING}
+
+
+def missing_labels(directory: Directory) -> Iterator[Finding]:
+    """Yields a notice if only some nodes have a zone or a rack."""
+    label, lacking = unlabelled(staying_sites(directory))
+    if lacking:
+        text = (
+            f"the label {label} is missing on {names(lacking, directory.short_name)}: "
+            f"no replica is moved for a better spread over {label}s until all nodes have it"
+        )
+        yield Finding("labels_missing", text)
+
+
+def spread_findings(directory: Directory) -> Iterator[Finding]:
+    """Yields a notice for each zone, rack or host whose failure would take the majority of a shard with several voters.
+
+    A cluster with one zone, rack or host has no spread over these to lose. A shard is named only for its widest such domain.
+    """
+    exposed: dict[str, list[ShardId]] = {}
+    sites = {node: listed.site for node, listed in directory.nodes.items()}
+    levels = [
+        {node: f"zone {site.zone}" for node, site in sites.items() if site.zone},
+        {node: _rack_name(site) for node, site in sites.items() if site.rack},
+        {node: f"host {listed.host_key}" for node, listed in directory.nodes.items()},
+    ]
+    levels = [domains for domains in levels if len(set(domains.values())) > 1]
+    for shard in directory.shards.values():
+        voters = [placed.node for placed in shard.voters()]
+        for domains in levels:
+            used = [domains[node] for node in voters if node in domains]
+            # The failure of a domain with one voter is that of a node, which the failure tolerance describes.
+            fatal = [name for name in dict.fromkeys(used) if used.count(name) >= max(2, len(voters) / 2)]
+            for name in fatal:
+                exposed.setdefault(name, []).append(shard.shard)
+            if fatal:
+                break
+    for name, shards in sorted(exposed.items()):
+        text = f"a failure of {name} would stop shards {spans(shards)}: it holds at least half of their voters"
+        yield Finding("spread_lost", text)
+
+
+def _rack_name(site: Site) -> str:
+    return f"rack {site.rack} in zone {site.zone}" if site.zone else f"rack {site.rack}"

@@ -1,0 +1,198 @@
+"""What is wrong with a cluster, and since when: a pure function of the nodes' answers to `KIND_STATUS`.
+
+A node leaves out the keys about which it has nothing to report. Times come from `telemetry.problem_times`.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from raftcache.catalog.jobs import Decommission, OpState, Replace, Replicas
+from raftcache.catalog.metadata import Directory, NodeState
+from raftcache.catalog.restore import RESTORING, Restoration
+from raftcache.controller.balancer.planner import dead_node_reason
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
+from raftcache.node.admin.failure_domains import missing_labels, spread_findings
+from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
+from raftcache.node.admin.model import ClusterInfo, ShardInfo
+from raftcache.shard.raft_groups.log_latency import STUCK_NS, leaves
+from raftcache.shard.settings import MS
+from raftcache.telemetry.events import without_keys
+
+Answers = dict[NodeId, dict[str, Any]]
+Reports = dict[ReplicaId, dict[str, Any]]
+
+
+def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Reports) -> list[Finding]:
+    """All problems and notices. They quote no keys: the admin port and support bundles show them."""
+    found = list(_absent_nodes(directory, answers))
+    for shard in info.shards:
+        # Nothing depends on a shard without slots.
+        if shard.ranges or shard.shard == CATALOG_SHARD:
+            found.extend(_of_shard(shard, answers, reports))
+    for node, answer in answers.items():
+        found.extend(_of_node(node, directory.name_of(node), answer))
+    found.extend(_slow_disks(directory, answers))
+    found.extend(_of_ops(directory, answers))
+    found.extend(_of_cluster(directory, info))
+    found.extend(missing_labels(directory))
+    found.extend(spread_findings(directory))
+    for finding in found:
+        finding.text = without_keys(finding.text)
+    return found
+
+
+def uneven_timeouts(info: ClusterInfo) -> list[str]:
+    """Returns a list with one warning if the nodes have different election timeouts, and otherwise an empty list."""
+    timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
+    if len(set(timeouts.values())) <= 1:
+        return []
+    told = ", ".join(f"{name} {timeout_ms} ms" for name, timeout_ms in timeouts.items())
+    return [f"nodes have different election timeouts ({told}): give all of them the same settings in [raft]"]
+
+
+def _since(witnesses: list[dict[str, Any]], *keys: str) -> int:
+    """The earliest time that these answers give: a node that restarted has seen only the end."""
+    times: list[int] = [each["since"][key] for each in witnesses for key in keys if key in each.get("since", ())]
+    return min(times, default=0)
+
+
+def _absent_nodes(directory: Directory, answers: Answers) -> Iterator[Finding]:
+    everybody = list(answers.values())
+    refused = {int(other): why for answer in everybody for other, why in answer.get("refused", {}).items()}
+    displaced = {node for answer in everybody for node in answer.get("displaced", ())}
+    for node in directory.nodes:
+        if node not in answers:
+            code, text = _silent_node(directory, node, displaced=node in displaced)
+            yield Finding(code, text, node, since_ms=_since(everybody, f"node_down/{node}"))
+        if node in refused:
+            text = f"node {directory.name_of(node)} is refused by the other nodes: {refused[node]}"
+            yield Finding("node_refused", text, node, since_ms=_since(everybody, f"node_refused/{node}"))
+
+
+def _silent_node(directory: Directory, node: NodeId, *, displaced: bool) -> tuple[str, str]:
+    """Returns `(code, text)` of the status finding for a node that does not answer. The text says what the cluster does
+    or did about it.
+
+    `displaced` says that a different node answers at this member's address.
+    """
+    listed, held = directory.nodes[node], len(directory.shards_on((node,)))
+    text = f"node {directory.name_of(node)} does not answer"
+    for op in directory.open_ops():
+        if (
+            isinstance(op.goal, (Decommission, Replace))
+            and node in op.goal.nodes
+            and op.state is not OpState.CANCELLING
+        ):
+            return "lost_node_leaving", f"{text}; op {op.id} ({op.what}) has {held} of its replicas left to rebuild"
+    if displaced:
+        text += f"; a node that is not this member answers at {listed.peer_address}"
+    healing = [
+        op
+        for op in directory.ops.values()
+        if isinstance(op.goal, Replicas) and op.goal.node == node and op.origin.reason == dead_node_reason(listed.name)
+    ]
+    if held:
+        return "node_down", text + (
+            f"; its replicas are being rebuilt on other nodes ({held} left)" if any(op.open for op in healing) else ""
+        )
+    rebuilt = any(op.state is OpState.DONE for op in healing)
+    state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"
+    return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"
+
+
+def _of_node(node: NodeId, name: str, answer: dict[str, Any]) -> Iterator[Finding]:
+    told: list[tuple[str, str]] = []
+    if refusing := answer.get("refusing"):
+        told.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
+    if repairing := answer.get("repairing"):
+        told.append(("log_damaged", repairing))
+    codes = answer.get("codes", {})
+    for key, known, other in (("problems", PROBLEMS, "node_problem"), ("notices", NOTICES, "node_notice")):
+        told += [(codes[each] if codes.get(each, "") in known else other, each) for each in answer.get(key, ())]
+    for code, text in told:
+        yield Finding(code, f"node {name}: {text}", node, since_ms=_since([answer], code))
+    if outpaced_ms := answer.get("outpaced_ms"):
+        text = f"node {name} leaves the leading to faster disks: each write to its log takes {outpaced_ms} ms"
+        yield Finding("disk_outpaced", text, node, since_ms=_since([answer], "disk_slow"))
+    for absent in answer["absent"]:
+        shard = absent["shard"]
+        text = f"replica {absent['replica']} of shard {shard} is not running: {absent['reason']}"
+        yield Finding("replica_stopped", text, node, shard, _since([answer], f"replica_stopped/{shard}"))
+
+
+def _slow_disks(directory: Directory, answers: Answers) -> Iterator[Finding]:
+    """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_NS`."""
+    delays = {node: answer["log_delay_ms"] for node, answer in answers.items() if "log_delay_ms" in answer}
+    for node, (now_ms, _) in delays.items():
+        best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
+        if now_ms * MS >= STUCK_NS or leaves(here_ns=now_ms * MS, there_ns=best_ms * MS):
+            text = f"the disk of node {directory.name_of(node)} is slow: a write to its log takes {now_ms} ms now"
+            yield Finding("disk_slow", text, node, since_ms=_since([answers[node]], "disk_slow"))
+
+
+def _of_shard(shard: ShardInfo, answers: Answers, reports: Reports) -> Iterator[Finding]:
+    number, leader = shard.shard, reports.get(shard.leader, {})
+    if shard.failure_tolerance < 0:
+        # If no replica is left to tell, it has lasted at least since the last one went.
+        since_ms = _since(_holders(shard, answers), f"no_leader/{number}") or max(
+            [_since(list(answers.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
+        )
+        yield Finding("quorum_lost", f"shard {number} has lost its quorum", shard=number, since_ms=since_ms)
+    elif shard.leader == NO_REPLICA:
+        since_ms = _since(_holders(shard, answers), f"no_leader/{number}")
+        yield Finding("no_leader", f"shard {number} has no leader", shard=number, since_ms=since_ms)
+    for replica in shard.replicas:
+        report = reports.get(replica.replica, {})
+        for key, code, state in (
+            ("stopped", "replica_stopped", "stopped"),
+            ("limbo", "replica_in_limbo", "is in limbo"),
+            ("replaying", "replica_behind", "is behind"),
+        ):
+            if why := report.get(key):
+                text = f"replica {replica.replica} of shard {number} {state}: {why}"
+                yield Finding(
+                    code, text, replica.node, number, _since([answers.get(replica.node, {})], f"{code}/{number}")
+                )
+    if full := leader.get("full"):
+        since_ms = _since(_holders(shard, answers), f"shard_full/{number}", "disk_full", "memory_full")
+        yield Finding("shard_full", f"shard {number} refuses writes: {full}", shard=number, since_ms=since_ms)
+    if disagreement := leader.get("disagreement"):
+        text = f"shard {number} has other members than the directory lists; waits for {disagreement}"
+        yield Finding("members_differ", text, shard=number)
+    if undecided := leader.get("undecided"):
+        text = (
+            f"replicas {', '.join(map(str, undecided))} of shard {number} have different states, and no majority says "
+            "which is right: bring its other replicas back, or replace one of these"
+        )
+        since_ms = _since(_holders(shard, answers), f"replicas_differ/{number}")
+        yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
+    for behind in leader.get("behind", ()):
+        text = f"replica {behind} of shard {number} is behind and waits for a snapshot: it cannot lead yet"
+        yield Finding("replica_behind", text, shard=number)
+
+
+def _holders(shard: ShardInfo, answers: Answers) -> list[dict[str, Any]]:
+    return [answers[replica.node] for replica in shard.replicas if replica.node in answers]
+
+
+def _of_ops(directory: Directory, answers: Answers) -> Iterator[Finding]:
+    stalled = {op_id for answer in answers.values() for op_id in answer.get("stalled_ops", ())}
+    for op in directory.open_ops():
+        if op.id in stalled:
+            text = f"op {op.id} ({op.what}) makes no progress"
+            yield Finding("op_stalled", text, since_ms=op.progressed_ms or op.filed_ms)
+    for listed in directory.nodes.values():
+        if listed.state is NodeState.DRAINED:
+            yield Finding("node_drained", f"node {directory.name_of(listed.node)} is drained", listed.node)
+
+
+def _of_cluster(directory: Directory, info: ClusterInfo) -> Iterator[Finding]:
+    for text in uneven_timeouts(info):
+        yield Finding("uneven_timeouts", text)
+    known = min([node.feature_level for node in info.nodes], default=0)
+    if known > info.feature_level:
+        text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache upgrade` raises it"
+        yield Finding("upgrade_unfinished", text)
+    if directory.restoring:
+        filed = [op.filed_ms for op in directory.open_ops() if isinstance(op.goal, Restoration)]
+        yield Finding("restoring", RESTORING, since_ms=min(filed, default=0))

@@ -1,0 +1,386 @@
+"""A node before, while and after it belongs to a cluster: identity, first directory, and the engine once there is one.
+
+    empty directory ──serve──► no cluster ──init / join──► engine ──SIGTERM──► closed
+                                               ▲
+    directory with a cluster id ──serve────────┘
+
+Rules of this file:
+- the cluster id in the data directory makes a node a member. It is written *after* the first replicas are durable, so a node
+  that died during `init` starts again from nothing;
+- a node without a cluster answers only the `KINDS_WITHOUT_CLUSTER`;
+- each first member keeps the plan of its cluster, so that an interrupted `init` can be finished from any of them, with the same
+  plan byte for byte;
+- an error in a request is its refusal. Nothing that another node sends can end this one.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any, Protocol
+
+from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.errors import (
+    Corruption,
+    InvalidRequest,
+    PreconditionFailed,
+    RaftCacheError,
+    StorageFull,
+    Unavailable,
+    UnsupportedVersion,
+)
+from raftcache.feature_level import NEWEST
+from raftcache.ids import ClusterId, NodeId
+from raftcache.node.engine import Engine
+from raftcache.node.relay import Relay
+from raftcache.node.status import local_status
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.bootstrap import create_first_replicas
+from raftcache.shard.raft_groups.space_guard import usable_bytes
+from raftcache.shard.reconcile.replicated_document import unpack
+from raftcache.shard.request import Reply, ReplySink, Request
+from raftcache.shard.routing.forwarding import refuse_requests
+from raftcache.shard.rpc.answers import INIT_UNDER_WAY, OnRequest, Respond, as_document, wrap, wrap_error
+from raftcache.shard.rpc.kinds import (
+    KIND_FORWARD,
+    KIND_IDENTIFY,
+    KIND_INIT,
+    KIND_JOIN,
+    KIND_RELAY,
+    KIND_REQUIRE_LEVEL,
+    KIND_STATUS,
+    KIND_TRANSFER,
+    KINDS_WITHOUT_CLUSTER,
+)
+from raftcache.storage.boot_ids import Lives
+from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.wal.wal import Wal
+
+
+class Home(Protocol):
+    """The data directory, as a host uses it."""
+
+    @property
+    def cluster(self) -> ClusterId | None:
+        """The cluster that this node is committed to; None before init or join."""
+        ...
+
+    @property
+    def lives(self) -> Lives: ...
+
+    @property
+    def files(self) -> KeptFiles: ...
+
+    def load_directory(self) -> Directory | None: ...
+    def save_directory(self, directory: Directory) -> bool:
+        """False if the disk has no room. It is a copy, and may be saved later."""
+        ...
+
+    def load_plan(self) -> Directory | None: ...
+    def save_plan(self, plan: Directory) -> bool: ...
+    def join_cluster(self, cluster: ClusterId) -> None:
+        """This node is a member from here on; durable on return."""
+        ...
+
+    def require_level(self, level: int) -> None:
+        """From now on, durably, no release that does not know this feature level starts here. Raises: `StorageFull`."""
+        ...
+
+    def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
+        """`fresh` removes what a half-done init left."""
+        ...
+
+
+class Host:
+    """See the module. One per process; everything runs on the loop."""
+
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        home: Home,
+        *,
+        entry: DirectoryNode,
+        version: str,
+        build: str,
+        notices: Callable[[], dict[str, Any]] = dict,
+        siblings: Sequence[str] = (),
+    ) -> None:
+        """`entry`: this node as the directory should have it. `notices`: sentences for operators, under `notices` and
+        `health`, with their `codes` and `since` when; see `health`. `siblings`: see `Identified`."""
+        self.node = entry.node
+        self.cluster = home.cluster
+        self.surroundings = surroundings
+        self.network = surroundings.network
+        self.clock = surroundings.clock
+        self.engine: Engine | None = None
+        self.making: ClusterId | None = None
+        """The cluster that this node is making for an `init`. Meanwhile it joins no other."""
+        self._initialising = False
+        self.moved = False
+        """This process has another address than the directory lists for the node."""
+        self.entry = entry
+        self.siblings = tuple(siblings)
+        self._version = version
+        self._build = build
+        self._started_ms = self.clock.wall_ms()
+        self._home = home
+        self._notices = notices
+        self.relay = Relay(self.node, surroundings, self.running)
+        self._answers: dict[int, OnRequest] = {
+            KIND_RELAY: self.relay.on_request,
+            KIND_FORWARD: self._refuse_forwarded,
+            KIND_STATUS: as_document(self._status),
+            KIND_TRANSFER: as_document(self._transfer),
+            KIND_REQUIRE_LEVEL: as_document(self._require_level),
+            KIND_IDENTIFY: as_document(self._identify),
+            KIND_INIT: self._on_init,
+            KIND_JOIN: as_document(self._on_join),
+        }
+        """`Engine.answers` comes first."""
+
+    # --- Life ---------------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Starts the engine if this node belongs to a cluster. Raises: `RaftCacheError` with what to do."""
+        if self.cluster is None:
+            return
+        try:
+            directory = self._home.load_directory()
+            lost = "it is not there" if directory is None else ""
+        except Corruption as damage:
+            directory, lost = None, damage.message
+        if directory is None:
+            # It is only a copy: a catalog replica here, or another node, has the directory, and the log lists the replicas here.
+            self.surroundings.observer.event("directory_lost", reason=lost)
+            directory = Directory(self.cluster, 0)
+        for _ in self._start(directory, self._home.open_wal(self.cluster, fresh=False)):
+            continue
+
+    def _start(self, directory: Directory, wal: Wal) -> Iterator[None]:
+        """Builds the engine; opens one replica in each step."""
+        listed = directory.nodes.get(self.node)
+        self.moved = listed is not None and listed.peer_address != self.entry.peer_address
+        self.network.begin_life(
+            self._home.lives,
+            wal.durable,
+            lambda: directory.feature_level if self.engine is None else self.engine.feature_level,
+        )
+        engine = Engine(
+            self.surroundings,
+            wal,
+            entry=self.entry,
+            directory=directory,
+            save_directory=self._home.save_directory,
+            files=self._home.files,
+        )
+        yield from engine.start()
+        self.engine = engine
+
+    def tick(self) -> None:
+        """Called at each tick. An exception of the engine itself, outside any replica, ends the process."""
+        if self.engine is None:
+            return
+        try:
+            self.engine.tick()
+        except Exception as error:  # noqa: BLE001 - the supervisor of the process, as in `server.loop`
+            self.surroundings.fatal(f"{type(error).__name__}: {error}")
+
+    def outside(self) -> str:
+        """Why this node serves nobody: it belongs to no cluster. Empty for a member."""
+        if self.engine is None:
+            return (
+                "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
+                "or `raftcache node join` or `raftcache node replace` against a running cluster"
+            )
+        if self.engine.places.removed:
+            return (
+                f"this node was removed from cluster {self.cluster}: stop it, or take it in again with `raftcache node join` "
+                "against one of the cluster's nodes"
+            )
+        return ""
+
+    def running(self) -> Engine:
+        """The engine. Raises: `Unavailable` while this node belongs to no cluster."""
+        if self.engine is None or self.engine.places.removed:
+            raise Unavailable(self.outside())
+        return self.engine
+
+    def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
+        """See `shard.request.Submit`."""
+        try:
+            engine = self.running()
+        except Unavailable as error:
+            sink.deliver([Reply(request.token, error) for request in requests])
+            return
+        engine.submit(requests, sink)
+
+    def load_plan(self) -> Directory | None:
+        """The plan of the cluster of which this node is a first member; None if there is none, or it cannot be read."""
+        try:
+            return self._home.load_plan()
+        except (Corruption, UnsupportedVersion):
+            # All first members have a copy.
+            return None
+
+    def save_plan(self, plan: Directory) -> None:
+        """Durable on return. Raises: `StorageFull`."""
+        if not self._home.save_plan(plan):
+            raise StorageFull("there is no room on the disk for the plan of the new cluster; free some and ask again")
+
+    # --- What other nodes ask -----------------------------------------------------------------------------------------
+
+    def answer(self, kind: int, on_request: OnRequest) -> None:
+        """Leaves a kind of request to a part of the process outside the engine."""
+        self._answers[kind] = on_request
+
+    def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
+        """Answers a request of a node, this one included; see `answers`. A malformed request is reported and gets an empty answer."""
+        answer = self._answers.get(kind)
+        if self.engine is not None:
+            answer = self.engine.answers.get(kind, answer)
+        try:
+            if answer is not None:
+                answer(from_node, payload, respond)
+            elif self.engine is None and kind not in KINDS_WITHOUT_CLUSTER:
+                respond(b"")
+            else:
+                respond(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {kind}")))
+        except (ValueError, KeyError, TypeError, AttributeError, struct.error, RaftCacheError) as error:
+            observer = self.surroundings.observer
+            observer.event("bad_request_from_node", from_node=from_node, error=str(error) or repr(error))
+            respond(b"")
+
+    def _refuse_forwarded(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+        respond(refuse_requests(payload, Unavailable(f"node {self.node} is starting")))
+
+    def _status(self, payload: bytes) -> dict[str, Any]:
+        status = local_status(
+            self.running(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
+        )
+        status["started_ms"] = self._started_ms
+        status |= self._notices()
+        engine = self.running()
+        coded = dict.fromkeys(engine.scrub.notices(), "damage_found")
+        coded |= dict.fromkeys(engine.planning.notices(), "not_healing")
+        status["codes"] = status.get("codes", {}) | coded
+        return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
+
+    def _transfer(self, payload: bytes) -> dict[str, Any]:
+        return self.running().leaderships.on_transfer_asked(json.loads(payload))
+
+    def _require_level(self, payload: bytes) -> dict[str, Any]:
+        level = json.loads(payload)["level"]
+        if level > NEWEST:
+            # This node was restarted with this release after it was asked which one it runs.
+            raise UnsupportedVersion(f"its release knows feature levels up to {NEWEST}, not {level}: upgrade it")
+        self._home.require_level(level)
+        return {}
+
+    def _identify(self, payload: bytes) -> dict[str, Any]:
+        entry = self.entry
+        with_plan = json.loads(payload).get("plan", False)
+        plan = self.load_plan() if with_plan and self.cluster is not None else None
+        return {
+            "plan": "" if plan is None or plan.cluster != self.cluster else plan.encode().decode(),
+            "node": str(entry.node),
+            "cluster": str(self.cluster or 0),
+            "siblings": list(self.siblings),
+            "name": entry.name,
+            "peer_address": entry.peer_address,
+            "client_address": entry.client_address,
+            "admin_address": entry.admin_address,
+            "feature_level": NEWEST,
+            "labels": entry.labels,
+            "cores": self.surroundings.cores,
+            "free_bytes": usable_bytes(self.surroundings),
+            "realm": self.surroundings.realm,
+        }
+
+    # --- Into a cluster -----------------------------------------------------------------------------------------------
+
+    def _on_init(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+        """Becomes a first member."""
+        del from_node
+        try:
+            plan = Directory.decode(payload, 1)
+        except (RaftCacheError, ValueError, KeyError, TypeError, AttributeError) as error:
+            respond(wrap_error(error if isinstance(error, RaftCacheError) else InvalidRequest(f"no plan: {error!r}")))
+        else:
+            self.finish_init(self.init_steps(plan), respond)
+
+    def finish_init(self, steps: Iterator[None], respond: Respond) -> None:
+        """Takes the rest of `init_steps`, one per turn of the loop: many take seconds, and peers must be heard meanwhile."""
+
+        def step() -> None:
+            try:
+                next(steps)
+            except StopIteration:
+                respond(wrap({}))
+            except RaftCacheError as error:
+                respond(wrap_error(error))
+            else:
+                self.surroundings.scheduler.call_soon(step)
+
+        step()
+
+    def init_steps(self, plan: Directory) -> Generator[None, None, None]:
+        """Makes this node a first member of the plan's cluster. The first steps create one replica each and commit to nothing:
+        until the next one, the caller may give up by throwing an error into it.
+
+        Raises: `PreconditionFailed`, `InvalidRequest`, `Unavailable` (another `init` is in progress).
+        """
+        if self.cluster is not None:
+            if self.cluster == plan.cluster:
+                return
+            raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
+        if self.node not in plan.nodes:
+            raise InvalidRequest(f"node {self.node} is not in the plan of cluster {plan.cluster}")
+        if self._initialising or self.making not in (None, plan.cluster):
+            under_way = INIT_UNDER_WAY if self._initialising else None
+            raise Unavailable(
+                f"an init of node {self.node} is in progress; ask again when it is done", metadata=under_way
+            )
+        self._initialising = True
+        try:
+            known = self.load_plan()
+            if known is None or known.cluster != plan.cluster:
+                self.save_plan(plan)
+            wal = self._home.open_wal(plan.cluster, fresh=True)
+            try:
+                yield from create_first_replicas(plan, self.node, wal, self.surroundings)
+                yield from self._enter(plan, wal)
+            except Exception:
+                if self.engine is None:
+                    wal.close()
+                raise
+        finally:
+            self._initialising = False
+
+    def _on_join(self, payload: bytes) -> dict[str, Any]:
+        directory = Directory.decode(*unpack(payload))
+        if self.cluster is not None:
+            if self.cluster == directory.cluster and self.engine is not None:
+                # It may have been out of the cluster while the level was raised.
+                self._home.require_level(directory.feature_level)
+                self.engine.directory_copy.adopt(directory)
+                return {}
+            raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
+        if self.node not in directory.nodes:
+            raise InvalidRequest(f"node {self.node} is not in the directory of cluster {directory.cluster}")
+        if self._initialising or self.making is not None:
+            raise Unavailable(f"an init of node {self.node} is in progress; ask again when it is done")
+        for _ in self._enter(directory, self._home.open_wal(directory.cluster, fresh=True)):
+            continue
+        return {}
+
+    def _enter(self, directory: Directory, wal: Wal) -> Iterator[None]:
+        """The last steps into a cluster. Raises: `StorageFull`, with nothing done."""
+        if not self._home.save_directory(directory):
+            raise StorageFull("there is no room on the disk for the directory; free some and ask again")
+        self._home.require_level(directory.feature_level)
+        self._home.join_cluster(directory.cluster)
+        self.cluster = directory.cluster
+        self.network.set_cluster(directory.cluster)
+        self.surroundings.observer.event("joined_cluster", cluster=directory.cluster, epoch=directory.epoch)
+        yield from self._start(directory, wal)

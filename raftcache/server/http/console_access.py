@@ -1,0 +1,50 @@
+"""Who gets an answer from the console, and who sees the names of keys. The admin port has neither TLS nor users.
+
+- A hostile web page can point its own DNS name at a node, and read answers through an operator's browser (DNS rebinding; etcd had it
+  until 3.4). The browser sends that name as Host. So only addresses and known names are answered.
+- Names of keys are users' data. By default they go only to callers who could read the keys at the client port anyway.
+"""
+
+import ipaddress
+import re
+import socket
+
+from raftcache.config.settings import Config
+from raftcache.config.validation import is_loopback
+from raftcache.server.http.server import Request
+
+_HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?", re.ASCII)
+
+
+class Access:
+    """See the module."""
+
+    def __init__(self, config: Config) -> None:
+        listen, console = config.listen, config.console
+        own = (listen.admin, listen.advertised_admin, listen.advertised_client, listen.advertise_peer)
+        names = ("localhost", socket.gethostname(), *own, *console.hosts.split(","))
+        self._names = {_name_in(each) for each in names} - {""}
+        self._key_names = console.key_names
+        if console.key_names == "auto":
+            self._key_names = "never" if config.tls.client_cert else "local"
+
+    def admits(self, request: Request) -> bool:
+        """Whether the request was meant for this node. Any port will do: tunnels change it."""
+        name = _name_in(request.host)
+        try:
+            ipaddress.ip_address(name)
+        except ValueError:
+            return name in self._names
+        return True
+
+    def shows_key_names(self, request: Request) -> bool:
+        """See the setting `console.key_names`."""
+        if self._key_names == "local":
+            return is_loopback(request.caller) and is_loopback(_name_in(request.host))
+        return self._key_names == "always"
+
+
+def _name_in(host: str) -> str:
+    """The name or address in `host[:port]`; empty if that is malformed."""
+    found = _HOST.fullmatch(host.strip().lower())
+    return (found[1] or found[2]) if found else ""

@@ -1,0 +1,181 @@
+"""Load and latency: each node records windows of 5 s, and the node that serves the console adds them up.
+
+Rules of this file:
+- a node keeps ten minutes, in memory, so that a page that is opened after a hiccup still shows it;
+- windows of different nodes are matched by their age: wall clocks may differ;
+- rates add up over nodes. Percentiles do not: the cluster's is that of its slowest node.
+"""
+
+import asyncio
+import contextlib
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from functools import partial
+from itertools import accumulate, zip_longest
+from typing import TypeVar
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NodeId, ReplicaId
+from raftcache.node.admin.peer_client import ASK_TIMEOUT_NS, outcome_of
+from raftcache.node.node import Host
+from raftcache.node.relay import Done
+from raftcache.server.http.console_api import Document
+from raftcache.shard.routing.hot_keys import Key, KeySampler
+from raftcache.shard.rpc.answers import unwrap, wrap
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.telemetry.metrics import Metrics
+
+WINDOW_SECONDS = 5
+WINDOWS_MAX = 120
+HOT_KEYS_MAX = 10
+
+History = dict[str, list[float | None]]
+"""Values by their name, newest first."""
+
+_Counted = TypeVar("_Counted")
+_TOPIC = b"console.load"
+_RATE = "operations_per_second"
+
+
+class Recorder:
+    """Measures this node, and answers the nodes that ask."""
+
+    def __init__(self, host: Host, metrics: Metrics, sampler: KeySampler) -> None:
+        self._host = host
+        self._metrics = metrics
+        self._sampler = sampler
+        # The counters when the present window began.
+        self._began_ns = host.clock.monotonic_ns()
+        self._cpu_ns = host.surroundings.cpu_ns()
+        self._offered: dict[ReplicaId, int] = {}
+        self._buckets: dict[str, list[int]] = {}
+        self._history: dict[str, deque[float | None]] = {}
+        self._latest: Document = {"node": {}, "shards": [], "hot_keys": []}
+        host.relay.handlers[_TOPIC] = self._on_asked
+
+    def end_window(self) -> None:
+        """To be called every `WINDOW_SECONDS`. After a pause of the process, its mean stands for all windows that it covered."""
+        now_ns, cpu_ns = self._host.clock.monotonic_ns(), self._host.surroundings.cpu_ns()
+        seconds = (now_ns - self._began_ns) / NS_PER_SECOND
+        windows = min(round(seconds / WINDOW_SECONDS), WINDOWS_MAX)
+        if not windows:
+            return
+        operations, hot = self._sampler.end_window()
+        point = {_RATE: round(operations / seconds, 1), **self._latencies()}
+        for name, value in point.items():
+            self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
+        self._latest = {
+            "node": point | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
+            "shards": self._shards(seconds),
+            "hot_keys": [(namespace, key.hex(), count / seconds) for (namespace, key), count in hot.items()],
+        }
+        self._began_ns, self._cpu_ns = now_ns, cpu_ns
+
+    def _latencies(self) -> dict[str, float | None]:
+        metrics = self._metrics
+        tallies = {
+            "get": metrics.rpc_seconds("Get", "redis.get"),
+            "put": metrics.rpc_seconds("Put", "redis.set"),
+            "fsync": metrics.wal_fsync_seconds,
+            "loop_lag": metrics.loop_lag,
+        }
+        latencies = {}
+        for name, tally in tallies.items():
+            window = [now - then for now, then in zip_longest(tally.counts, self._buckets.get(name, ()), fillvalue=0)]
+            self._buckets[name] = tally.counts.copy()
+            for percent in (50, 99):
+                latencies[f"{name}_p{percent}_ms"] = percentile_ms(tally.bounds, window, percent)
+        return latencies
+
+    def _shards(self, seconds: float) -> list[tuple[int, float]]:
+        replicas = self._host.engine.replicas if self._host.engine is not None else {}
+        before, self._offered = self._offered, {number: each.requests_offered for number, each in replicas.items()}
+        counts = ((each.shard, each.requests_offered - before.get(number, 0)) for number, each in replicas.items())
+        return [(shard, count / seconds) for shard, count in counts if count > 0]
+
+    def _on_asked(self, message: bytes, done: Done) -> None:
+        done(wrap(self._latest | {"history": {name: list(values) for name, values in self._history.items()}}))
+
+
+def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) -> float | None:
+    """Of the buckets of a `Tally` of seconds; None if they are empty. Linear within a bucket, as in Prometheus."""
+    totals = list(accumulate(counts))
+    if not any(totals):
+        return None
+    rank = totals[-1] * percent / 100
+    at = bisect_left(totals, rank)
+    lo, hi = (0.0, *bounds, bounds[-1])[at : at + 2]
+    return round(1000 * (hi - (hi - lo) * (totals[at] - rank) / counts[at]), 3)
+
+
+async def of_cluster(host: Host, *, key_names: bool) -> Document:
+    """The load of all nodes that answer. Raises: `Unavailable` outside a cluster, `UnsupportedVersion`."""
+    reports = await _ask_all(host)
+    shards: defaultdict[int, float] = defaultdict(float)
+    keys: defaultdict[Key, float] = defaultdict(float)
+    for report in reports.values():
+        for shard, rate in report["shards"]:
+            shards[shard] += rate
+        for namespace, key, rate in report["hot_keys"]:
+            keys[namespace, bytes.fromhex(key)] += rate
+    engine = host.running()
+    namespaces = {each.number: name for name, each in engine.directory.namespaces.by_name.items()}
+    return {
+        "window_seconds": WINDOW_SECONDS,
+        "hot_keys": [
+            {
+                "key": printable(key) if key_names else None,
+                "namespace": namespaces.get(namespace),
+                "shard": engine.owner(slot_of(key)),
+                _RATE: rate,
+            }
+            for (namespace, key), rate in _busiest_first(keys)[:HOT_KEYS_MAX]
+        ],
+        "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
+        "nodes": [{"node": str(node), **report["node"]} for node, report in sorted(reports.items()) if report["node"]],
+        "history": combined([report["history"] for report in reports.values()]),
+    }
+
+
+async def _ask_all(host: Host) -> dict[NodeId, Document]:
+    nodes = host.running().directory.nodes
+    deadline_ns = host.clock.monotonic_ns() + ASK_TIMEOUT_NS
+    reports = {}
+
+    async def ask(node: NodeId) -> None:
+        with contextlib.suppress(RaftCacheError):
+            reports[node] = unwrap(
+                await outcome_of(partial(host.relay.ask, node, _TOPIC, b"", deadline_ns=deadline_ns))
+            )
+
+    async with asyncio.TaskGroup() as tasks:
+        for node in nodes:
+            tasks.create_task(ask(node), name=f"load of {node}")
+    return reports
+
+
+def combined(histories: Sequence[History]) -> History:
+    """The cluster's history from those of its nodes."""
+    cluster: History = {}
+    for name in sorted({name for history in histories for name in history}):
+        windows = zip_longest(*(history.get(name, ()) for history in histories))
+        known = ([value for value in window if value is not None] for window in windows)
+        cluster[name] = [round(sum(values), 1) if name == _RATE else max(values, default=None) for values in known]
+    return cluster
+
+
+def printable(key: bytes) -> str:
+    """The key as text. Backslashes, bytes that are not UTF-8, and control characters, which could disguise a key, become `\\xNN`."""
+    return "".join(
+        each if each.isprintable() and each != "\\" else _escaped(each) for each in key.decode(errors="surrogateescape")
+    )
+
+
+def _escaped(character: str) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
+
+
+def _busiest_first(rates: Mapping[_Counted, float]) -> list[tuple[_Counted, float]]:
+    return [(each, round(rate, 1)) for each, rate in sorted(rates.items(), key=lambda item: -item[1])]

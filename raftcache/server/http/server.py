@@ -1,0 +1,418 @@
+"""The admin port: a small HTTP/1.1 server for probes, scrapes and the console.
+
+    GET /metrics           Prometheus' text, or OpenMetrics for who asks for it
+    GET /livez             200 while the event loop runs; says nothing of quorum, so that no probe restarts a healthy minority
+    GET /readyz            200 when clients should come here, 503 with the reasons when not; ?verbose lists all checks
+    GET /version           JSON
+    GET / and /api/v1/...  see `console`
+
+Rules of this file:
+- read only: GET and HEAD, no bodies; anything else is refused and the connection closed, so that nothing after it can be
+  taken for a request (RFC 9112 §11.2);
+- everything is bounded: connections, the size of a request's head, the time for it to arrive, the time for the answer to be
+  taken, the time a connection may idle. A request's time runs from its first byte, not from its latest (slow loris);
+- a probe always finds room: beyond `CONNECTIONS_MAX` the connection that was idle for longest is closed, not the new one refused.
+  Otherwise a few forgotten scrapers could make an orchestrator restart a healthy node. That is why this port does not share the
+  limits of the client ports (`gateway/listener.py`);
+- one synchronous `asyncio.Protocol` per connection and no task: a request is answered inside `data_received`, or by a future.
+  While an answer is being made or waits in the socket, further requests of that connection are not read;
+- all connections share one short time budget for each turn of the event loop. Requests beyond it wait, and are not read meanwhile;
+- a handler that raises is a bug: asyncio reports it and closes that connection, the server goes on.
+
+The syntax is RFC 9112's, read strictly: lines end in CRLF, no folded headers, one Host.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import cast
+
+from raftcache.clock import NS_PER_MS, Clock, SystemClock
+from raftcache.time_budget import SharedBudget
+
+HEAD_BYTES_MAX = 8 * 1024
+"""Request line and headers; nginx' default for a large header is 8 KiB. Probes send 200 bytes."""
+CONNECTIONS_MAX = 64
+"""Probes, two Prometheus servers and some people; each costs a socket and a few KiB."""
+HEAD_SECONDS_MAX = 5.0
+"""For a request to arrive, from its first byte (or from the connection's start)."""
+WRITE_SECONDS_MAX = 10.0
+"""For an answer to be taken: Prometheus' default scrape timeout."""
+ANSWER_SECONDS_MAX = 30.0
+"""For an answer to be made. Other nodes are given up after a few seconds."""
+IDLE_SECONDS_MAX = 75.0
+"""Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
+BUDGET_NS = NS_PER_MS
+"""The time that the admin port may use in one event loop iteration. It allows one scrape or a dozen probes, and leaves
+most of the time to clients."""
+
+_FIRST_BYTE = re.compile(rb"[\r\nA-Za-z]")
+_TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_VALUE = re.compile(rb"[\t\x20-\x7e\x80-\xff]*")
+_REQUEST_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
+_ABSOLUTE_FORM = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
+_OF_PROXIES = frozenset({b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"})
+
+_PHRASES = {
+    200: "OK",
+    307: "Temporary Redirect",
+    400: "Bad Request",
+    404: "Not Found",
+    405: "Method Not Allowed",
+    408: "Request Timeout",
+    421: "Misdirected Request",
+    431: "Request Header Fields Too Large",
+    503: "Service Unavailable",
+    505: "HTTP Version Not Supported",
+}
+
+_TEXT = "text/plain; charset=utf-8"
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """One condition of readiness. `detail` says in words what is missing, or how things stand."""
+
+    name: str
+    ok: bool
+    detail: str = ""
+
+
+@dataclass(slots=True)
+class Request:
+    """What was asked, and by whom."""
+
+    method: bytes
+    path: bytes
+    query: bytes
+    accept: str
+    keep_alive: bool
+    host: str = ""
+    """The Host header."""
+    caller: str = ""
+    """The caller's IP address. Empty if a header reveals a proxy: the address would be the proxy's."""
+
+
+@dataclass(slots=True)
+class Response:
+    """An answer. Several requests may share one."""
+
+    status: int
+    body: bytes
+    content_type: str = _TEXT
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+Answer = Response | asyncio.Future[Response]
+"""The server never cancels a future, so requests may share it."""
+Site = Callable[[Request], Answer]
+
+
+def not_found(request: Request) -> Response:
+    """The answer for a path that nobody serves."""
+    return Response(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
+
+
+@dataclass(frozen=True, slots=True)
+class Pages:
+    """What the port shows. All are called on the loop and must return at once."""
+
+    metrics: Callable[[str], tuple[str, bytes]]
+    """From an Accept header to content type and body."""
+    ready: Callable[[], list[Check]]
+    version: Mapping[str, str]
+    others: Site = not_found
+
+    def __call__(self, request: Request) -> Answer:
+        match request.path:
+            case b"/metrics":
+                content_type, body = self.metrics(request.accept)
+                return Response(200, body, content_type)
+            case b"/livez":
+                return Response(200, b"ok\n")
+            case b"/readyz":
+                return readiness(self.ready(), verbose=b"verbose" in re.split(rb"[&=]", request.query))
+            case b"/version":
+                return Response(200, json.dumps(dict(self.version)).encode() + b"\n", "application/json")
+            case _:
+                return self.others(request)
+
+
+class _Refused(Exception):
+    """The request cannot be answered, and the connection cannot be kept."""
+
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
+        self.status = status
+        self.reason = reason
+
+
+class AdminServer:
+    """Listens from `start` to `stop`."""
+
+    def __init__(self, pages: Site, *, connections_max: int = CONNECTIONS_MAX, clock: Clock | None = None) -> None:
+        self.pages = pages
+        self.budget = SharedBudget(
+            clock or SystemClock(), lambda resume: asyncio.get_running_loop().call_soon(resume), BUDGET_NS
+        )
+        self.connections: dict[_Connection, None] = {}
+        """Whose last request (or beginning) is the oldest comes first."""
+        self.connections_max = connections_max
+        self._server: asyncio.Server | None = None
+
+    async def start(self, host: str, port: int) -> tuple[str, int]:
+        """Listen; returns the address that it got (port 0 takes a free one). Raises: `OSError`."""
+        assert self._server is None, "started twice"
+        self._server = await asyncio.get_running_loop().create_server(lambda: _Connection(self), host, port)
+        bound = self._server.sockets[0].getsockname()
+        return bound[0], bound[1]
+
+    def on_made(self, connection: "_Connection") -> None:
+        """A connection is new; the one whose last request is the oldest makes room."""
+        if len(self.connections) >= self.connections_max:
+            oldest = next(iter(self.connections))
+            del self.connections[oldest]
+            oldest.abort()
+        self.connections[connection] = None
+
+    def on_request(self, connection: "_Connection") -> None:
+        """... and this one's is the newest now."""
+        if connection in self.connections:  # else it has just made room
+            del self.connections[connection]
+            self.connections[connection] = None
+
+    async def stop(self) -> None:
+        """Stop listening and cut what is open. May be called twice."""
+        server, self._server = self._server, None
+        if server is None:
+            return
+        server.close()
+        for connection in list(self.connections):
+            connection.abort()
+        await server.wait_closed()
+
+
+class _Connection(asyncio.Protocol):
+    """One connection: bytes in, answers out.
+
+    Invariant: exactly one timer runs while the connection is open; what it stands for is in `_waiting_for`.
+    """
+
+    __slots__ = ("_buffer", "_closing", "_paused", "_server", "_timer", "_transport", "_waiting_for")
+
+    def __init__(self, server: AdminServer) -> None:
+        self._server = server
+        self._transport: asyncio.Transport | None = None
+        self._buffer = bytearray()
+        self._timer: asyncio.TimerHandle | None = None
+        self._waiting_for = "head"
+        self._paused = False
+        # An answer with `Connection: close` was written; nothing more is read.
+        self._closing = False
+
+    # --- Called by asyncio ---
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        # Low, so that `resume_writing` means that the peer has taken the answer but for one packet.
+        self._transport.set_write_buffer_limits(high=64 * 1024, low=0)
+        self._server.on_made(self)
+        self._wait("head", HEAD_SECONDS_MAX)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._server.connections.pop(self, None)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._transport = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._closing:
+            return
+        if not self._buffer and self._waiting_for == "idle":
+            self._wait("head", HEAD_SECONDS_MAX)
+        self._buffer += data
+        self._serve_buffered()
+
+    def eof_received(self) -> bool:
+        # Half-closed by a client that still reads (`printf ... | nc`): let what is being written go out.
+        if self._transport is not None and self._transport.get_write_buffer_size() and not self._buffer:
+            self._closing = True
+            self._transport.close()
+            return True
+        return False
+
+    def pause_writing(self) -> None:
+        self._paused = True
+        self._wait("write", WRITE_SECONDS_MAX)
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        self._go_on()
+
+    # --- Ours ---
+
+    def _go_on(self) -> None:
+        """Resumes reading and serving requests, after the client has taken the last response or the time budget has
+        room again.
+        """
+        if self._closing or self._transport is None or self._transport.is_closing():
+            return
+        self._transport.resume_reading()
+        self._wait_for_request()
+        self._serve_buffered()
+
+    def abort(self) -> None:
+        """Cut at once."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _wait(self, for_what: str, seconds: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._waiting_for = for_what
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timeout)
+
+    def _wait_for_request(self) -> None:
+        if self._buffer:
+            self._wait("head", HEAD_SECONDS_MAX)
+        else:
+            self._wait("idle", IDLE_SECONDS_MAX)
+
+    def _on_timeout(self) -> None:
+        if self._waiting_for == "head" and self._buffer and not self._closing:
+            self._refuse(408, "the request took too long to arrive")
+        else:
+            self.abort()
+
+    def _serve_buffered(self) -> None:
+        """Answers the complete requests in the buffer. If the port's time budget is spent, it pauses reading and
+        continues in a later event loop iteration.
+        """
+        assert self._transport is not None, "serving a closed connection"
+        caller = (self._transport.get_extra_info("peername") or ("",))[0]
+        while self._buffer and not self._closing and not self._paused and self._waiting_for not in ("answer", "turn"):
+            end = self._buffer.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
+            if end < 0:
+                if len(self._buffer) >= HEAD_BYTES_MAX:
+                    self._refuse(431, f"the request's head has more than {HEAD_BYTES_MAX} bytes")
+                elif not _FIRST_BYTE.match(self._buffer):
+                    # Most often somebody's TLS handshake: tell at once, not when the time is up.
+                    self._refuse(400, "this is not HTTP; the admin port speaks plain HTTP/1.1")
+                return
+            if self._server.budget.spent():
+                self._transport.pause_reading()
+                self._wait("turn", ANSWER_SECONDS_MAX)
+                self._server.budget.defer(self._go_on)
+                return
+            head = bytes(self._buffer[:end])
+            del self._buffer[: end + 4]
+            try:
+                request = _parse(head, caller)
+            except _Refused as refused:
+                self._refuse(refused.status, refused.reason)
+                return
+            self._wait_for_request()
+            self._server.on_request(self)
+            self._serve(request, self._transport)
+
+    def _serve(self, request: Request, transport: asyncio.Transport) -> None:
+        if request.method not in (b"GET", b"HEAD"):
+            refusal = Response(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
+            self._answer(refusal, keep_alive=False, head_only=False)
+        elif isinstance(answer := self._server.pages(request), Response):
+            self._answer(answer, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        else:
+            transport.pause_reading()
+            self._wait("answer", ANSWER_SECONDS_MAX)
+            answer.add_done_callback(partial(self._on_answer, request))
+
+    def _on_answer(self, request: Request, answer: asyncio.Future[Response]) -> None:
+        if self._transport is None or self._transport.is_closing() or answer.cancelled():
+            self.abort()
+            return
+        if (bug := answer.exception()) is not None:
+            self.abort()
+            raise bug
+        self._transport.resume_reading()
+        self._wait_for_request()
+        self._answer(answer.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        self._serve_buffered()
+
+    def _refuse(self, status: int, reason: str) -> None:
+        self._answer(Response(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
+
+    def _answer(self, response: Response, *, keep_alive: bool, head_only: bool) -> None:
+        assert self._transport is not None, "answering a closed connection"
+        lines = [
+            f"HTTP/1.1 {response.status} {_PHRASES[response.status]}",
+            f"Content-Type: {response.content_type}",
+            f"Content-Length: {len(response.body)}",
+            "Cache-Control: no-store",
+            "X-Content-Type-Options: nosniff",
+            f"Connection: {'keep-alive' if keep_alive else 'close'}",
+            *(f"{name}: {value}" for name, value in response.headers),
+        ]
+        head = "\r\n".join([*lines, "", ""]).encode("ascii")
+        self._transport.write(head if head_only else head + response.body)
+        if not keep_alive:
+            self._closing = True
+            self._buffer.clear()
+            # `close` sends what is buffered first; the timer cuts a peer that does not take it.
+            self._wait("write", WRITE_SECONDS_MAX)
+            self._transport.close()
+        elif self._paused:
+            # Backpressure: no further request of this connection is read until this answer is taken.
+            self._transport.pause_reading()
+
+
+# --- Pure: bytes to request, request to response --------------------------------------------------------------------
+
+
+def _parse(head: bytes, caller: str = "") -> Request:
+    """The request in `head`, without its final empty line. Raises: `_Refused`."""
+    # RFC 9112 §2.2: an empty line before the request line is ignored.
+    request_line, *field_lines = head.lstrip(b"\r\n").split(b"\r\n")
+    match = _REQUEST_LINE.fullmatch(request_line)
+    if match is None:
+        raise _Refused(400, "the request line is not METHOD target HTTP/1.1")
+    method, target, major, minor = match.groups()
+    if major != b"1":
+        raise _Refused(505, "this port speaks HTTP/1.1")
+
+    fields: dict[bytes, list[bytes]] = {}
+    for line in field_lines:
+        name, colon, value = line.partition(b":")
+        if not colon or not _TOKEN.fullmatch(name) or not _VALUE.fullmatch(value):
+            raise _Refused(400, "a header is not name: value")
+        fields.setdefault(name.lower(), []).append(value.strip(b" \t"))
+
+    if len(fields.get(b"host", [])) != 1 and (minor != b"0" or b"host" in fields):
+        raise _Refused(400, "there must be one Host header")
+    if b"transfer-encoding" in fields or any(value != b"0" for value in fields.get(b"content-length", [])):
+        raise _Refused(400, "requests to this port have no body")
+
+    target = _ABSOLUTE_FORM.sub(b"", target, count=1) or b"/"
+    if not target.startswith(b"/"):
+        raise _Refused(400, "the target is not a path")
+    path, _, query = target.partition(b"?")
+    connection = {option.strip().lower() for value in fields.get(b"connection", []) for option in value.split(b",")}
+    keep_alive = b"close" not in connection and (minor != b"0" or b"keep-alive" in connection)
+    accept = b",".join(fields.get(b"accept", [])).decode("latin-1")
+    host = b"".join(fields.get(b"host", [])).decode("latin-1")
+    return Request(method, path, query, accept, keep_alive, host, caller if _OF_PROXIES.isdisjoint(fields) else "")
+
+
+def readiness(checks: list[Check], *, verbose: bool) -> Response:
+    """Ready if every check is. The form of the lines is that of the Kubernetes API server."""
+    ok = all(check.ok for check in checks)
+    lines = [
+        f"[{'+' if check.ok else '-'}] {check.name}{': ' if check.detail else ''}{check.detail}"
+        for check in checks
+        if verbose or not check.ok
+    ]
+    lines.append("ready" if ok else "not ready")
+    return Response(200 if ok else 503, ("\n".join(lines) + "\n").encode())

@@ -1,0 +1,110 @@
+"""What the node shows when it is scraped: plain numbers read off the engine at that moment."""
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.ids import NO_REPLICA
+from raftcache.node.engine import Engine
+from raftcache.node.node import Host
+from raftcache.node.status import ROLE_NAMES
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.tables.leases import LEASES, LOCKS
+from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
+from raftcache.transport.network import PeerNetwork
+from raftcache.transport.outbound import LinkState
+
+
+def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
+    """The node now; before it belongs to a cluster, only its disk."""
+    engine = host.engine
+    if engine is None:
+        return NodeSample(disk_free_bytes=disk_free_bytes)
+    return NodeSample(
+        shards=[_shard(replica) for replica in engine.replicas.values()]
+        + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
+        namespaces=_namespaces(list(engine.replicas.values())),
+        peers=_peers(network),
+        disk_free_bytes=disk_free_bytes,
+        disk_full=bool(engine.room.disk_low),
+        memory_full=bool(engine.room.memory_low),
+        eviction_stalls=engine.evictions.stalls,
+        wal_bytes=engine.wal.log_bytes,
+        memtable_bytes=sum(
+            each.machine.unstored_bytes for each in engine.replicas.values() if each.machine is not None
+        ),
+        in_flight_requests=len(engine.requests),
+        in_flight_bytes=engine.requests.bytes,
+        watchers=len(engine.watches.watchers),
+        watchers_too_slow=engine.watches.too_slow,
+        watchers_compacted=engine.watches.compacted,
+        watch_history_bytes=engine.watches.histories.held_bytes,
+        backup_sent_bytes=engine.backups.sent_bytes,
+        replicas_asleep=len(engine.replicas) - len(engine.places.awake),
+        leases=_keys_led(engine, LEASES),
+        locks=_keys_led(engine, LOCKS),
+        lock_waits=len(engine.router.lock_waits),
+        shards_without_quorum=len(engine.places.shards_without_quorum()),
+        ops_open=len(engine.directory.open_ops()),
+        ops_stalled=len(engine.op_queue.stalled()),
+        forwarded=engine.router.forwarded,
+        overloaded=engine.router.overloaded,
+    )
+
+
+def _shard(replica: Replica) -> ShardSample:
+    raft = replica.raft
+    lags = [raft.last_index - raft.progress[peer].match for peer in raft.configuration.voters if peer in raft.progress]
+    role = ROLE_NAMES[raft.role]
+    if replica.replica_id in raft.configuration.learners:
+        role = "learner"
+    return ShardSample(
+        shard=replica.shard,
+        role="stopped" if replica.stopped else role,
+        has_leader=raft.leader != NO_REPLICA and not replica.stopped,
+        in_limbo=raft.in_limbo,
+        term=raft.term,
+        commit_index=raft.commit,
+        applied_index=raft.applied,
+        last_index=raft.last_index,
+        leader_changes=replica.leader_changes,
+        elections=replica.elections,
+        proposals_applied=replica.commands_applied,
+        proposals_failed=replica.writes.failed,
+        proposals_pending=len(replica.writes),
+        follower_lag_entries=max(lags, default=0) if replica.leads else 0,
+        records=replica.machine.record_count if replica.machine is not None else 0,
+        state_bytes=replica.state_bytes,
+        full=bool(replica.full),
+    )
+
+
+def _namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
+    samples: dict[str, NamespaceSample] = {}
+    for namespaces in [replica.machine.namespaces for replica in replicas if replica.machine is not None]:
+        for number, share in namespaces.shares.items():
+            total = samples.setdefault(share.namespace.name, NamespaceSample())
+            used, activity = namespaces.usage(number), namespaces.activity[number]
+            total.used_bytes += used.record_bytes
+            total.keys += used.keys
+            total.hits += activity.hits
+            total.misses += activity.misses
+            total.evictions += activity.evictions
+            total.expirations += activity.expirations
+    return samples
+
+
+def _peers(network: PeerNetwork) -> list[PeerSample]:
+    return [
+        PeerSample(
+            peer=str(status.node),
+            connected=status.state is LinkState.UP,
+            round_trip_seconds=status.round_trip_ns / NS_PER_SECOND,
+            send_failures=status.traffic.messages_dropped,
+            queue_bytes=status.queued_bytes,
+            sent_bytes=status.traffic.bytes_sent,
+            received_bytes=status.traffic.bytes_received,
+        )
+        for status in network.status()
+    ]
+
+
+def _keys_led(engine: Engine, namespace: int) -> int:
+    return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.leads)

@@ -1,0 +1,112 @@
+"""The data directory of a stopped node, opened for `unsafe_recovery`: whatever of it can still be read."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftcache.catalog.metadata import Directory
+from raftcache.errors import Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
+from raftcache.ids import ReplicaId, ShardId, in_realm
+from raftcache.server.node_files import read_directory
+from raftcache.storage.boot_ids import read_lives
+from raftcache.storage.data_directory import LOCK, LOG, NO_CLUSTER, REPLICAS, read_identity
+from raftcache.storage.fs.disk import read_file
+from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
+from raftcache.storage.lmdb.records import DATA_FILE
+from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, decode_header
+from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
+from raftcache.storage.wal.inspection import Survey, survey
+from raftcache.storage.wal.replica_log import ReplicaLog
+
+DISK = ReadOnlyDisk()
+
+
+@dataclass(slots=True, frozen=True, order=True)
+class StateFile:
+    """A checkpoint, or the live state of a clean shutdown. It is intact if it has this size and digest."""
+
+    index: int
+    path: str
+    size: int
+    digest: bytes
+
+
+@dataclass(slots=True, frozen=True)
+class Remains:
+    """What is left of one replica."""
+
+    path: str
+    replica: ReplicaId
+    shard: ShardId
+    states: list[StateFile]
+    pieces: list[ReplicaLog]
+    """Its log, and the intact entries behind damage."""
+    end: tuple[int, int]
+    """Term and index up to which its log went before any damage."""
+    trusted: bool
+    """Whether `end` covers all that the replica has acknowledged."""
+
+    @property
+    def last_index(self) -> int:
+        return max([0, *(state.index for state in self.states), *(piece.last_index() for piece in self.pieces)])
+
+
+class Survivor:
+    """See the module."""
+
+    def __init__(self, path: str, stack: ExitStack) -> None:
+        """Raises: `DataDirectoryInUse`, `UnsupportedVersion`, OSError; `Corruption`, `InvalidRequest` if it is no member's."""
+        if DISK.exists(f"{path}/{LOCK}") and not stack.enter_context(closing(DISK.open(f"{path}/{LOCK}"))).lock():
+            raise DataDirectoryInUse(f"a node is running on {path}: stop all nodes of the old cluster first")
+        identity = read_identity(DISK, path)
+        if identity.cluster == NO_CLUSTER:
+            raise InvalidRequest(f"{path} belongs to no cluster")
+        self.path, self.node, self.cluster = path, identity.node, identity.cluster
+        self.notes: list[str] = []
+        self.directory = Directory(identity.cluster, 0)
+        """Empty if its copy is lost."""
+        self._log: Survey | None = None
+        self._trusted = False
+        with suppress(Corruption, FileNotFoundError):
+            self.directory = read_directory(DISK, path)
+        with suppress(Corruption):
+            lives = read_lives(DISK, path)
+            self.cluster = in_realm(identity.cluster, lives.get("realm", ""))
+            self._trusted = not lives.get("copy")
+        try:
+            self._log = survey(DISK, f"{path}/{LOG}", cluster=identity.cluster, node=self.node)
+        except (Corruption, IdentityMismatch, FileNotFoundError) as error:
+            self.notes.append(f"the log of {path} is not used: {error}")
+        else:
+            stack.callback(self._log.close)
+            self.notes += map(str, self._log.damage)
+            self._trusted &= self._log.hard_states is not None
+
+    def remains(self, directory: Directory) -> Iterator[Remains]:
+        """The replicas that the log knows, and the states of those that only `directory` remembers."""
+        found = self._log
+        if found is not None:
+            for replica, log in found.logs.items():
+                pieces = [log, *found.remnants.get(replica, [])]
+                end = max((log.last_term(), log.last_index()), found.floors.get(replica, (0, 0)))
+                yield Remains(self.path, replica, log.shard, self._states(replica), pieces, end, self._trusted)
+        for shard in directory.shards.values():
+            placed = shard.on_node(self.node)
+            if placed is not None and (found is None or placed.replica not in found.logs):
+                yield Remains(
+                    self.path, placed.replica, shard.shard, self._states(placed.replica), [], (0, 0), trusted=False
+                )
+
+    def _states(self, replica: ReplicaId) -> list[StateFile]:
+        home, states = Path(self.path, REPLICAS, str(replica)), []
+        for path in home.glob(f"checkpoints/*/{HEADER_FILE}"):
+            with suppress(Corruption):
+                header = decode_header(read_file(DISK, str(path)), source=str(path))
+                states.append(
+                    StateFile(header.meta.index, str(path.with_name(STATE_FILE)), header.state_bytes, header.digest)
+                )
+        if (home / MARKER_FILE).exists() and (marker := read_marker(DISK, str(home))):
+            size, digest = int(marker["bytes"]), bytes.fromhex(marker["digest"])
+            states.append(StateFile(int(marker["index"]), str(home / "live" / DATA_FILE), size, digest))
+        return states

@@ -1,0 +1,249 @@
+"""What a stopped node's data directory holds, what of it is damaged, and what a start would do about that.
+
+Rules of this file:
+- it only reads (`ReadOnlyDisk`), with the code that a start reads with;
+- a file that cannot be understood is a finding, and the others are still read. A missing permission or a newer release's file
+  is an error: it says nothing about damage;
+- LMDB files are mapped by a child process, which damage may kill;
+- what a crash leaves behind is no damage: a torn tail of the log, drafts, a live state without a clean marker.
+
+Caveat: an old copy of a whole directory is sound. Only the other nodes can tell (`lives`).
+"""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+
+from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
+from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.raft.log_repair import OPEN_END
+from raftcache.server.node_files import DIRECTORY, PLAN, decode_directory, read_directory
+from raftcache.storage.boot_ids import LIVES, read_lives
+from raftcache.storage.data_directory import ADDRESSES, IDENTITY, LOCK, LOG, REPLICAS, read_book, read_identity
+from raftcache.storage.fs.background import Job
+from raftcache.storage.fs.disk import read_file
+from raftcache.storage.fs.mirrored import MIRROR, read_mirrored
+from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
+from raftcache.storage.lmdb.records import DATA_FILE, page_bytes
+from raftcache.storage.lmdb.state import ChildVerifier
+from raftcache.storage.state.checkpoint_file import (
+    HEADER_FILE,
+    STATE_FILE,
+    decode_header,
+    lmdb_format,
+    parse_directory_name,
+)
+from raftcache.storage.state.checkpoints import checked_blocks
+from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
+from raftcache.storage.state.engine import Damaged
+from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, owner_of_segment
+from raftcache.storage.wal.inspection import Survey, survey
+from raftcache.storage.wal.segment import segment_numbers, segment_path
+
+DISK = ReadOnlyDisk()
+
+
+class Verdict(IntEnum):
+    """What it takes to get a working node again; the worst finding decides."""
+
+    SOUND = 0
+    REPAIRS_ITSELF = 1
+    NEEDS_PEERS = 2
+    NEEDS_REPLACING = 3
+
+
+@dataclass(slots=True)
+class ReplicaReport:
+    """What is left of one replica. An index is 0 where there is no sound one."""
+
+    replica: ReplicaId
+    shard: ShardId | None = None
+    """None: the log cannot be read."""
+    checkpoint: int = 0
+    live: int = 0
+    log_end: int = 0
+    reaches: int = 0
+    """The last entry that states and log of this directory give without a gap."""
+    lost: str = ""
+    """What only other replicas can give back, in words."""
+
+
+class Inspection:
+    """See the module. Making one reads everything."""
+
+    def __init__(self, path: str) -> None:
+        """Raises: `ConfigError`, `PreconditionFailed` (a node runs there), `UnsupportedVersion`, `Unavailable`."""
+        self.verdict = Verdict.SOUND
+        self.damage: list[tuple[str, str]] = []
+        """Path, and a sentence that names it."""
+        self.replicas: list[ReplicaReport] = []
+        self._path = path
+        require_data_directory(path)
+        if is_in_use(path):
+            raise PreconditionFailed(f"a node runs on {path}, and scrubs it: to verify it now, stop the node")
+        if not self._small_files():
+            return
+        log = self._log()
+        try:
+            for replica in sorted(log.logs if log is not None else self._replica_directories()):
+                self.replicas.append(self._replica(replica, log))
+        finally:
+            if log is not None:
+                log.close()
+
+    def _small_files(self) -> bool:
+        """Returns whether there should be a log."""
+        path, has_log = self._path, True
+        with self._reading(f"{path}/{IDENTITY}", Verdict.NEEDS_REPLACING):
+            has_log = read_identity(DISK, path).log_created
+            self._copies(f"{path}/{IDENTITY}")
+        with self._reading(f"{path}/{LIVES}", Verdict.NEEDS_REPLACING):
+            self._copies(f"{path}/{LIVES}")
+            if reason := read_lives(DISK, path).get("copy"):
+                raise Corruption(reason)
+        with self._reading(f"{path}/{DIRECTORY}"), suppress(FileNotFoundError):
+            read_directory(DISK, path)
+        with self._reading(plan := f"{path}/{PLAN}"), suppress(FileNotFoundError):
+            decode_directory(read_file(DISK, plan), plan)
+        with self._reading(f"{path}/{ADDRESSES}"), suppress(FileNotFoundError):
+            read_book(DISK, f"{path}/{ADDRESSES}")
+        return has_log
+
+    def _copies(self, path: str) -> None:
+        for copy in read_mirrored(DISK, path)[1]:
+            self._found(copy, "it fails its checksum; the other copy is sound")
+        if DISK.exists(path + MIRROR) and not DISK.exists(path):
+            self._found(path, "it is missing; the other copy is sound")
+
+    def _log(self) -> Survey | None:
+        log = None
+        with self._reading(f"{self._path}/{LOG}", Verdict.NEEDS_REPLACING):
+            log = survey_log(self._path)
+            for damage in log.damage:
+                spare_copy = log.hard_states is not None and "hard_state" in damage.path.rpartition("/")[2]
+                verdict = (
+                    Verdict.REPAIRS_ITSELF if log.hard_states is not None or spare_copy else Verdict.NEEDS_REPLACING
+                )
+                self._found(damage.path, str(damage), verdict)
+        return log
+
+    def _replica_directories(self) -> list[ReplicaId]:
+        return [ReplicaId(int(name)) for name in self._names(f"{self._path}/{REPLICAS}") if name.isdecimal()]
+
+    def _replica(self, replica: ReplicaId, log: Survey | None) -> ReplicaReport:
+        directory = f"{self._path}/{REPLICAS}/{replica}"
+        before = len(self.damage)
+        checkpoint, live = self._checkpoints(f"{directory}/checkpoints"), self._live(directory)
+        index, term = max(checkpoint, live)
+        report = ReplicaReport(replica, checkpoint=checkpoint[0], live=live[0], reaches=index)
+        if log is None:
+            report.lost = f"all entries after {index}"
+            return report
+        own = log.logs[replica]
+        report.shard, report.log_end = own.shard, own.last_index()
+        if checkpoint[0] < own.start_index and len(self.damage) == before:
+            self._found(f"{directory}/checkpoints", f"a checkpoint at index {own.start_index} or later is missing")
+        if index < own.start_index:
+            report.lost = "its state"
+        else:
+            with self._reading(f"{self._path}/{LOG}", Verdict.NEEDS_PEERS):
+                for entry in log.entries_after(replica, index, term):
+                    report.reaches, term = entry.index, entry.term
+            floor = log.floors.get(replica)
+            if floor is not None and (term, report.reaches) < floor:
+                known = report.reaches < floor[1] < OPEN_END
+                report.lost = f"entries {report.reaches + 1} to {floor[1]}" if known else "perhaps its newest entries"
+        if report.lost:
+            self.verdict = max(self.verdict, Verdict.NEEDS_PEERS)
+        return report
+
+    def _checkpoints(self, directory: str) -> tuple[Index, Term]:
+        """The position of the newest sound one."""
+        newest = Index(0), Term(0)
+        for name in filter(parse_directory_name, self._names(directory)):
+            with self._reading(path := f"{directory}/{name}/{HEADER_FILE}"):
+                header = decode_header(read_file(DISK, path), source=path)
+                position = header.meta.index, header.meta.term
+                if position != parse_directory_name(name):
+                    raise Corruption(f"it describes index {header.meta.index} of term {header.meta.term}")
+                if header.format != lmdb_format(page_bytes()):
+                    raise ConfigError(f"{path}: verify it on a machine like the one that wrote it ({header.format})")
+                if self._state(f"{directory}/{name}/{STATE_FILE}", header.state_bytes, header.digest):
+                    newest = max(newest, position)
+        return newest
+
+    def _live(self, directory: str) -> tuple[Index, Term]:
+        """Its position, if a start would use it."""
+        with self._reading(f"{directory}/{MARKER_FILE}"), suppress(FileNotFoundError):
+            proof = read_marker(DISK, directory)
+            if proof is None:
+                raise Corruption("it fails its checksum")
+            if self._state(f"{directory}/live/{DATA_FILE}", int(proof["bytes"]), bytes.fromhex(proof["digest"])):
+                return Index(int(proof["index"])), Term(int(proof["term"]))
+        return Index(0), Term(0)
+
+    def _state(self, path: str, size: int, digest: bytes) -> bool:
+        """Whether an LMDB file is sound. The digest comes first; the records tell of damage from before it was taken."""
+        before = len(self.damage)
+        with self._reading(path):
+            with closing(DISK.open(path)) as file:
+                file.drop_cache()
+            for _ in checked_blocks(DISK, path, size=size, digest=digest):
+                continue
+            ChildVerifier().verify(path, Job())
+        return len(self.damage) == before
+
+    def _names(self, directory: str) -> list[str]:
+        with self._reading(directory), suppress(FileNotFoundError):
+            return DISK.listdir(directory)
+        return []
+
+    @contextmanager
+    def _reading(self, path: str, verdict: Verdict = Verdict.REPAIRS_ITSELF) -> Iterator[None]:
+        """Damage ends the block, and becomes a finding."""
+        try:
+            yield
+        except PermissionError as error:
+            raise ConfigError(f"no permission to read {error.filename}: run this as the user of the node") from error
+        except (Corruption, IdentityMismatch, Damaged, OSError, ValueError, RecursionError) as error:
+            self._found(path, str(error), verdict)
+        except (KeyError, TypeError) as error:
+            self._found(path, f"it has the content of another file ({error!r})", verdict)
+
+    def _found(self, path: str, what: str, verdict: Verdict = Verdict.REPAIRS_ITSELF) -> None:
+        self.damage.append((path, what if path in what else f"{path}: {what}"))
+        self.verdict = max(self.verdict, verdict)
+
+
+def require_data_directory(path: str) -> None:
+    """Raises: `ConfigError`."""
+    if not any(DISK.exists(f"{path}/{name}") for name in (IDENTITY, IDENTITY + MIRROR, LOG, REPLICAS)):
+        below = sorted([*Path(path).glob(f"*/{IDENTITY}"), *Path(path).glob(f"*/data/{IDENTITY}")])
+        guess = f"; did you mean {below[0].parent}?" if below else ""
+        raise ConfigError(f"{path} is not a node's data directory: it has no {IDENTITY} and no {LOG}/{guess}")
+
+
+def is_in_use(path: str) -> bool:
+    """Whether a node holds the directory's lock."""
+    with suppress(OSError), closing(DISK.open(f"{path}/{LOCK}")) as file:
+        return not file.lock()
+    return False
+
+
+def survey_log(path: str) -> Survey:
+    """The log of the data directory at `path`, even if its identity is lost. Raises: as `survey`."""
+    cluster, node = _owner(path)
+    return survey(DISK, f"{path}/{LOG}", cluster=cluster, node=node)
+
+
+def _owner(path: str) -> tuple[ClusterId, NodeId]:
+    with suppress(Corruption, OSError, KeyError, RecursionError):
+        identity = read_identity(DISK, path)
+        return identity.cluster, identity.node
+    for number in reversed(segment_numbers(DISK, f"{path}/{LOG}")):
+        with closing(DISK.open(segment_path(f"{path}/{LOG}", number))) as file:
+            if owner := owner_of_segment(file.pread(SEGMENT_HEADER_BYTES, 0)):
+                return owner
+    raise Corruption(f"{path}/{LOG} cannot be read: neither {IDENTITY} nor a segment says whose it is")

@@ -1,0 +1,49 @@
+"""Watches over what the data directory has set aside, and deletes it once the cluster has replaced all of it.
+
+The proof is a directory that lists this node and no longer lists the old one. It is newer than the old node's membership, because
+this node is. And a node leaves the list only after each of its groups has committed a configuration without it.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from raftcache.catalog.metadata import Directory
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NodeId
+from raftcache.node.node import Host
+from raftcache.storage import quarantine
+from raftcache.storage.data_directory import read_identity
+from raftcache.storage.fs.disk import Disk
+
+LOOK_SECONDS = 1.0
+
+
+class OldData:
+    """See the module."""
+
+    def __init__(self, disk: Disk, path: str) -> None:
+        self._disk = disk
+        self._path = path
+        self._kept = quarantine.kept(disk, path)
+
+    def notices(self) -> list[str]:
+        """For `raftcache status`."""
+        return [f"{path} keeps the data of an earlier node (docs/operating/data-directories.md)" for path in self._kept]
+
+    async def watch(self, host: Host, stopping: asyncio.Event) -> None:
+        """Returns when nothing is left, or the node stops."""
+        while self._kept and not stopping.is_set():
+            if host.engine is not None:
+                await asyncio.to_thread(self.discard_replaced, host.engine.directory, host.node)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_SECONDS):
+                    await stopping.wait()
+
+    def discard_replaced(self, directory: Directory, node: NodeId) -> None:
+        """Blocks. Data whose identity cannot be read is left to an operator."""
+        for path in self._kept:
+            with suppress(OSError, RaftCacheError):
+                old = read_identity(self._disk, path)
+                if old.cluster == directory.cluster and node in directory.nodes and old.node not in directory.nodes:
+                    quarantine.discard(self._disk, path)
+        self._kept = list(filter(self._disk.exists, self._kept))

@@ -1,0 +1,1 @@
+"""The operating system as a node uses it: memory, files, certificates, systemd."""

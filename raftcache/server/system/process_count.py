@@ -1,0 +1,85 @@
+"""How many nodes a host runs: the setting, held against its cores, its memory and its data directory.
+
+A node that has joined a cluster is never left out: its shards would lose a voter because somebody lowered a CPU limit.
+"""
+
+import os
+import socket
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from raftcache.config.processes import NODES
+from raftcache.config.settings import AUTO, MEMORY_BYTES_MIN, PROCESSES_MAX, Config
+from raftcache.config.validation import check, memory_needed
+from raftcache.errors import ConfigError, RaftCacheError
+from raftcache.server.system.memory import cgroups
+from raftcache.storage.data_directory import LOG, NO_CLUSTER, read_identity
+from raftcache.storage.fs.disk import OsDisk
+
+AUTO_MEMORY_BYTES = 2 * MEMORY_BYTES_MIN
+"""`auto` starts no more nodes than get this much each."""
+
+
+def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
+    """The settings with name, memory and number of processes filled in. Raises: `ConfigError`."""
+    node = config.node
+    if node.processes == AUTO:
+        fitting = memory_bytes // max(AUTO_MEMORY_BYTES, memory_needed(config))
+        count = max(1, min(cores, fitting, PROCESSES_MAX), *members(node.data_dir))
+    else:
+        count = int(node.processes)
+    require_all_members(node.data_dir, count)
+    name = node.name or socket.gethostname()
+    planned = replace(
+        config,
+        node=replace(
+            node, name=name, host=node.host or name, data_dir=os.path.abspath(node.data_dir), processes=str(count)
+        ),
+        limits=replace(config.limits, memory_bytes_max=memory_bytes),
+    )
+    check(planned)
+    return planned
+
+
+def require_all_members(data_dir: str, count: int) -> None:
+    """Raises: `ConfigError` if so few processes leave a member of a cluster out."""
+    if left_out := [number for number in members(data_dir) if number > count]:
+        paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
+        raise ConfigError(
+            f"node.processes is {count}, but {data_dir} holds {max(left_out)} nodes: start with --processes {max(left_out)}. "
+            f"To run fewer, `raftcache node decommission` the last ones, stop the host, and delete {paths}",
+            metadata={"path": "node.processes"},
+        )
+
+
+def node_directories(data_dir: str) -> dict[int, str]:
+    """The directory of each node in a data directory, by the node's number."""
+    numbers = []
+    with suppress(OSError):
+        numbers = sorted(int(name) for name in os.listdir(f"{data_dir}/{NODES}") if name.isdecimal())
+    return {1: data_dir} | {number: f"{data_dir}/{NODES}/{number}" for number in numbers}
+
+
+def members(data_dir: str) -> list[int]:
+    """The numbers of the nodes that have joined a cluster."""
+    return [number for number, path in node_directories(data_dir).items() if _has_joined(path)]
+
+
+def _has_joined(path: str) -> bool:
+    try:
+        return read_identity(OsDisk(), path).cluster != NO_CLUSTER
+    except (OSError, RaftCacheError):
+        return os.path.exists(f"{path}/{LOG}")
+
+
+def usable_cores(process: Path = Path("/proc/self")) -> int:
+    """The cores that the process may run on, or the CPU quota of its cgroups. That is rounded down: a throttled node misses heartbeats."""
+    cores = len(os.sched_getaffinity(0))
+    for directory, _ in cgroups(process, "cpu"):
+        for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
+            with suppress(OSError):
+                quota, period = " ".join((directory / name).read_text() for name in names).split()
+                if quota.isdecimal():  # "No limit" is `max` in version 2, and -1 in version 1.
+                    cores = min(cores, int(quota) // int(period))
+    return max(1, cores)

@@ -1,0 +1,143 @@
+"""The certificates of a node's ports: read at its start, and again when their files change or SIGHUP asks for it.
+
+Rules of this file:
+- files that cannot be used are reported and change nothing: the node goes on with what it has;
+- changed files are read once they have stayed the same for one interval, because certificate and key are written one after the other;
+- a thread of its own looks at the files, and nothing waits for it: a disk that hangs delays neither the node nor its shutdown.
+"""
+
+import asyncio
+import itertools
+import os
+import threading
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+from raftcache.clock import Clock
+from raftcache.config.settings import Tls
+from raftcache.errors import ConfigError
+from raftcache.net.tls import (
+    ClientPortTls,
+    Expiry,
+    PeerTls,
+    client_port_tls,
+    first_to_expire,
+    peer_tls,
+)
+from raftcache.server.system.tls_files import client_files, peer_files
+from raftcache.transport.local_node import Report, ignore_report
+
+LOOK_SECONDS = 2.0
+"""Between looks at the files: six calls of stat(2)."""
+LOOKS_PER_REMINDER = int(24 * 3600 / LOOK_SECONDS)
+"""A certificate that is about to expire is worth one line a day."""
+
+_Stamp = tuple[tuple[int, int, int], ...]
+
+
+class Certificates:
+    """What the ports show to new connections. Without TLS both are None, and nothing is watched."""
+
+    def __init__(self, tls: Tls, clock: Clock) -> None:
+        """Raises: `ConfigError`."""
+        self.client: ClientPortTls | None = None
+        self.peer: PeerTls | None = None
+        self.expiries: dict[str, Expiry] = {}
+        """By port, the certificate that ends first."""
+        self._files = {"client": client_files(tls), "peer": peer_files(tls)}
+        self._clock = clock
+        self._report: Report = ignore_report
+        self._asked = threading.Event()
+        self._stopped = False
+        self._tried = self._seen = self._stamp()
+        self._read()
+
+    def notices(self) -> dict[str, list[str]]:
+        """What operators should do, in words: `notices` soon, `problems` now. With a certificate that has ended a node keeps its
+        connections, and gets no new ones."""
+        now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, tz=UTC)
+        found: dict[str, list[str]] = {"notices": [], "problems": []}
+        # Both ports may have one certificate.
+        for expiry in dict.fromkeys(self.expiries.values()):
+            if notice := expiry.notice(now):
+                found["notices" if now < expiry.ends else "problems"].append(notice)
+        return found
+
+    def first_end_ms(self) -> int:
+        """When the first certificate expires, by the wall clock; 0 without TLS."""
+        return min((int(expiry.ends.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
+
+    def watch(self, on_renewed: Callable[[], None], report: Report) -> None:
+        """From now on renewed files are taken up; `on_renewed` is called on the loop each time."""
+        self._report = report
+        if self.expiries:
+            self._remind()
+            loop = asyncio.get_running_loop()
+            threading.Thread(
+                target=self._watch, args=(loop, on_renewed), name="raftcache-certificates", daemon=True
+            ).start()
+
+    def reload(self) -> None:
+        """Read the files now, whether or not they have changed."""
+        self._asked.set()
+
+    def stop(self) -> None:
+        """Ends the watch."""
+        self._stopped = True
+        self._asked.set()
+
+    def _watch(self, loop: asyncio.AbstractEventLoop, on_renewed: Callable[[], None]) -> None:
+        looks = 0
+        while True:
+            asked = self._asked.wait(LOOK_SECONDS)
+            if self._stopped:
+                return
+            self._asked.clear()
+            looks += 1
+            if looks % LOOKS_PER_REMINDER == 0:
+                loop.call_soon_threadsafe(self._remind)
+            before, self._seen = self._seen, self._stamp()
+            if asked or self._tried != self._seen == before:
+                self._tried = self._seen
+                loop.call_soon_threadsafe(self._on_read, self._try(), on_renewed)
+
+    def _try(self) -> str:
+        try:
+            self._read()
+        except ConfigError as error:
+            return error.message
+        return ""
+
+    def _on_read(self, problem: str, on_renewed: Callable[[], None]) -> None:
+        if self._stopped:
+            return
+        if problem:
+            self._report("certificates_unusable", reason=problem)
+            return
+        on_renewed()
+        ends = {f"{port}_expires": f"{expiry.ends:%Y-%m-%d %H:%M} UTC" for port, expiry in self.expiries.items()}
+        self._report("certificates_read", **ends)
+        self._remind()
+
+    def _remind(self) -> None:
+        for notice in itertools.chain(*self.notices().values()):
+            self._report("certificate_expires", reason=notice)
+
+    def _read(self) -> None:
+        """All or nothing. Raises: `ConfigError`."""
+        client, peer = self._files["client"], self._files["peer"]
+        shown = None if client is None else client_port_tls(client)
+        self.peer, self.client = None if peer is None else peer_tls(peer), shown
+        self.expiries = {port: first_to_expire(files) for port, files in self._files.items() if files is not None}
+
+    def _stamp(self) -> _Stamp:
+        """Changes when a file does, also where a link to its directory is exchanged (as Kubernetes does it)."""
+        return tuple(_stamp(path) for files in self._files.values() if files is not None for path in files.paths)
+
+
+def _stamp(path: os.PathLike[str]) -> tuple[int, int, int]:
+    try:
+        facts = os.stat(path)
+    except OSError:
+        return 0, 0, 0
+    return facts.st_mtime_ns, facts.st_size, facts.st_ino

@@ -1,0 +1,116 @@
+"""Gathers the `Facts` about this machine: in a running node, or before one starts.
+
+A setting that is free text leaves the node only if `PUBLIC_TEXTS` lists it. So a secret that a later release adds is hidden
+without anybody thinking of it.
+"""
+
+import json
+import os
+import platform
+import shutil
+import statistics
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from raftcache.clock import NS_PER_MS, Clock
+from raftcache.config.load import section_fields, section_names, setting_of
+from raftcache.config.settings import Config, Kind
+from raftcache.errors import Unavailable
+from raftcache.node.node import Host
+from raftcache.server.system import open_files
+from raftcache.server.system.memory import Memory, reserve_of
+from raftcache.server.system.process_count import usable_cores
+from raftcache.server.system.tls_reload import Certificates
+from raftcache.telemetry.facts import Facts
+from raftcache.version import BUILD, VERSION
+
+PUBLIC_TEXTS = frozenset(
+    {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host", "redis.keyspace_events"}
+    | {"tls.client_cert", "tls.client_ca", "tls.peer_cert", "tls.peer_ca"}
+)
+TRIAL_SYNCS = 9
+
+
+class Examination:
+    """See the module."""
+
+    def __init__(self, config: Config, clock: Clock, memory: Memory, certificates: Certificates) -> None:
+        self._config = config
+        self._clock = clock
+        self._memory = memory
+        self._certificates = certificates
+
+    def on_asked(self, host: Host, metrics: Callable[[], bytes], payload: bytes) -> dict[str, Any]:
+        """The answer to `KIND_EXAMINE`. Writes nothing: the log has timed the disk. Raises: `Unavailable`."""
+        engine = host.running()
+        try:
+            facts = self._facts(Path(self._config.node.data_dir).resolve())
+        except OSError as error:
+            raise Unavailable(f"it cannot look at its machine: {error}") from error
+        facts.sync_ms = engine.log.delay.now_ns() / NS_PER_MS
+        others = [node for node in engine.directory.nodes if node != host.node]
+        facts.unreachable = [str(node) for node in others if not host.network.connected(node)]
+        return {"facts": asdict(facts), "metrics": metrics().decode() if json.loads(payload)["metrics"] else ""}
+
+    def before_start(self) -> Facts:
+        """Times a few writes in the data directory, or in its parent, and leaves nothing behind. Raises: `OSError`."""
+        directory = Path(self._config.node.data_dir).resolve()
+        if not directory.exists():
+            directory = directory.parent
+        facts, took_ns = self._facts(directory), []
+        with tempfile.TemporaryFile(dir=directory) as file:
+            for _ in range(TRIAL_SYNCS):
+                began_ns = self._clock.monotonic_ns()
+                os.pwrite(file.fileno(), bytes(4096), 0)
+                os.fdatasync(file)
+                took_ns.append(self._clock.monotonic_ns() - began_ns)
+        facts.sync_ms = statistics.median(took_ns) / NS_PER_MS
+        return facts
+
+    def _facts(self, directory: Path) -> Facts:
+        usage, notices = shutil.disk_usage(directory), self._certificates.notices()
+        return Facts(
+            version=VERSION,
+            build=BUILD,
+            python=platform.python_version(),
+            kernel=platform.release(),
+            cores=usable_cores(),
+            wall_ms=self._clock.wall_ms(),
+            settings=public_settings(self._config),
+            file_system=file_system_of(directory),
+            disk_bytes=usage.total,
+            disk_free_bytes=usage.free,
+            files_max=open_files.raise_limit(),
+            files_open=len(os.listdir("/proc/self/fd")),
+            memory_limit_bytes=self._memory.limit_bytes,
+            memory_free_bytes=self._memory.free_bytes(),
+            memory_reserve_bytes=reserve_of(self._memory.limit_bytes),
+            certificates_end_ms=self._certificates.first_end_ms(),
+            certificate_notices=notices["problems"] + notices["notices"],
+        )
+
+
+def public_settings(config: Config) -> dict[str, Any]:
+    """All settings; see the module."""
+    found = {}
+    for section in section_names():
+        for key, item in section_fields(section).items():
+            name, value = f"{section}.{key}", getattr(getattr(config, section), key)
+            hidden = setting_of(item).kind is Kind.TEXT and name not in PUBLIC_TEXTS and value != item.default
+            found[name] = "<hidden>" if hidden else value
+    return found
+
+
+def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
+    """The type of the innermost, latest mount that holds it."""
+    found, depth = "unknown", 0
+    with suppress(OSError):
+        for line in os.fsdecode(mounts.read_bytes()).splitlines():
+            _, point, kind, *_ = line.split(" ")
+            if len(point) >= depth and directory.is_relative_to(point.replace("\\040", " ")):
+                found, depth = kind, len(point)
+    return found

@@ -1,0 +1,79 @@
+"""How a node tells of itself: log, journal, metrics and traces."""
+
+import secrets
+import traceback
+from dataclasses import dataclass
+from typing import NoReturn
+
+from raftcache.clock import Clock
+from raftcache.config.settings import Config
+from raftcache.ids import NodeId
+from raftcache.server.journal_file import JournalFile
+from raftcache.storage.fs.disk import OsDisk, exit_process
+from raftcache.telemetry.journal import Journal
+from raftcache.telemetry.logging import Logging, StandardError
+from raftcache.telemetry.metrics import Metrics
+from raftcache.telemetry.observer import TelemetryObserver
+from raftcache.telemetry.problem_times import Onsets
+from raftcache.telemetry.tracing import Tracer, make_tracer
+
+
+@dataclass(slots=True, frozen=True)
+class Reporting:
+    """All of it, for who builds the parts of a node."""
+
+    log: Logging
+    metrics: Metrics
+    observer: TelemetryObserver
+    tracer: Tracer
+    onsets: Onsets
+    journal: Journal
+    journal_file: JournalFile
+
+    def close(self) -> None:
+        """Writes what is left of journal and log."""
+        self.journal_file.close()
+        self.log.close()
+
+    def fatal(self, reason: str) -> NoReturn:
+        """Ends the process at once: going on could lose or invent data."""
+        self.observer.event("node_fatal", reason=reason)
+        self.log.flush()
+        self.journal_file.close()
+        exit_process(reason)
+
+    def client_refused(self, address: str, certificate: str, reason: str) -> None:
+        """A client got no connection."""
+        self.observer.event("client_refused", address=address, certificate=certificate, reason=reason)
+
+    def request_failed(self, error: Exception) -> None:
+        """A bug: a request's handler raised."""
+        found = traceback.extract_tb(error.__traceback__)
+        place = f" at {found[-1].filename}:{found[-1].lineno}" if found else ""
+        self.observer.event("request_failed", reason=f"{type(error).__name__}: {error}{place}")
+
+
+def open_reporting(config: Config, clock: Clock, node: NodeId, name: str) -> Reporting:
+    """As the settings want it; every line and span names the node."""
+    fields = {"node_id": str(node), "node": name}
+    log = Logging(
+        stream=StandardError(),
+        level=config.log.level,
+        format=config.log.format,
+        monotonic_ns=clock.monotonic_ns,
+        wall_ms=clock.wall_ms,
+        fields=fields,
+    )
+    metrics = Metrics()
+    telemetry = config.telemetry
+    tracer = make_tracer(
+        telemetry.tracing,
+        sample_ratio=telemetry.trace_sample_ratio,
+        otlp_endpoint=telemetry.otlp_endpoint,
+        attributes=fields,
+    )
+    onsets, journal = Onsets(clock.wall_ms), Journal(node, name, clock.wall_ms, run=secrets.token_hex(6))
+    journal_file = JournalFile(OsDisk(), config.node.data_dir, journal)
+    journal_file.open()
+    observer = TelemetryObserver(metrics, log, (onsets.record, journal.record))
+    return Reporting(log, metrics, observer, tracer, onsets, journal, journal_file)

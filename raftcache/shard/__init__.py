@@ -1,0 +1,1 @@
+"""Everything that a node does for the shards whose replicas it runs."""

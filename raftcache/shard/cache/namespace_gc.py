@@ -1,0 +1,62 @@
+"""Leaders remove the records of dropped namespaces, by entries that name their keys.
+
+Nobody can read these keys any more, so removal only frees space. It is paced as that of expired keys is (`expiry`), and a new leader
+goes on with what is left.
+"""
+
+from functools import partial
+
+from raftcache.errors import RaftCacheError
+from raftcache.shard.cache.expiry import BYTES_PER_ENTRY, KEYS_PER_ENTRY, REMOVALS_PER_TICK
+from raftcache.shard.raft_groups.lifecycle import Lifecycle
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.routing.internal_proposals import OwnProposals
+from raftcache.statemachine.operations import Purge, Result
+
+
+class Purging:
+    """See the module. One per node; everything runs on the loop."""
+
+    def __init__(self, places: Places, lifecycle: Lifecycle, room: DiskRoom, proposals: OwnProposals) -> None:
+        self._places = places
+        self._lifecycle = lifecycle
+        self._room = room
+        self._proposals = proposals
+        self._allowance = 0
+        """Keys that all shards together may still remove before the next tick."""
+        self._in_flight: set[Replica] = set()
+
+    def tick(self) -> None:
+        """Renews the allowance, and begins to use it."""
+        self._allowance = REMOVALS_PER_TICK
+        if self._places.directory.namespaces.epoch:
+            for replica in self._places.tended():
+                if replica.machine is not None:
+                    replica.machine.table.forget_unused()
+                self._remove_some(replica)
+
+    def _remove_some(self, replica: Replica) -> None:
+        machine = replica.machine
+        if machine is None or not replica.leads or replica in self._in_flight:
+            return
+        leftovers = machine.namespaces.leftovers()
+        if not leftovers or self._allowance <= 0 or self._room.refusal_of_deletes(replica):
+            return
+        used = machine.namespaces.usage(leftovers[0])
+        most = min(KEYS_PER_ENTRY, used.keys_within(BYTES_PER_ENTRY))
+        try:
+            keys = machine.first_keys(leftovers[0], most)
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, error)
+            return
+        self._allowance -= KEYS_PER_ENTRY
+        self._in_flight.add(replica)
+        purge = Purge(replica.raft.term, keys, leftovers[0])
+        self._proposals.propose(replica.shard, purge, partial(self._on_removed, replica))
+
+    def _on_removed(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
+        self._in_flight.discard(replica)
+        if not isinstance(outcome, RaftCacheError):
+            self._remove_some(replica)

@@ -1,0 +1,1 @@
+"""Runs many Raft groups on one node, with one shared log."""

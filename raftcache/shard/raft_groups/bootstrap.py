@@ -1,0 +1,101 @@
+"""The first state of a shard: what every first member of its group writes, byte for byte the same, from the directory.
+
+Those are all replicas that `init` lists, or the one founder of a shard that is born later (`new_shard`). The state stands at index 1
+of term 1, as if a first entry had been applied; the group's log begins at index 2. Nobody who joins later ever does this: a
+later member starts from nothing and is sent a snapshot.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+from raftcache.catalog.metadata import DIRECTORY_KEY, Directory, DirectoryShard
+from raftcache.catalog.shard_change import ShardBirth
+from raftcache.errors import Corruption
+from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Slot, Term
+from raftcache.raft.configuration import encode_configuration
+from raftcache.raft.messages import Configuration, SnapshotMeta
+from raftcache.shard.env import Surroundings
+from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Command, Put
+from raftcache.storage.wal.wal import Wal
+
+FIRST_INDEX = Index(1)
+FIRST_TERM = Term(1)
+
+
+def session_limits(limits: KvLimits) -> dict[str, int]:
+    """The limits that a cluster keeps for ever: state machines with different ones would part."""
+    return {
+        "session_window": limits.session_window,
+        "session_reply_bytes_max": limits.session_reply_bytes_max,
+        "session_reply_bytes_total_max": limits.session_reply_bytes_total_max,
+        "sessions_max": limits.sessions_max,
+    }
+
+
+def first_meta(shard: DirectoryShard) -> SnapshotMeta:
+    """Index 1, term 1, and the first voters."""
+    founders = (
+        [shard.change.founder]
+        if isinstance(shard.change, ShardBirth)
+        else sorted(placed.replica for placed in shard.replicas)
+    )
+    return SnapshotMeta(FIRST_INDEX, FIRST_TERM, Configuration(voters=tuple(founders)))
+
+
+def write_first_state(records: Records, directory: Directory, shard: DirectoryShard, limits: KvLimits) -> None:
+    """The state machine's first records; for the catalog, with the directory in it, at version 1."""
+    configuration = encode_configuration(first_meta(shard).configuration)
+    catalog = shard.shard == CATALOG_SHARD
+    Machine.create(
+        records,
+        shard=shard.shard,
+        ranges=shard.ranges,
+        epoch=directory.epoch,
+        index=Index(0) if catalog else FIRST_INDEX,
+        term=Term(0) if catalog else FIRST_TERM,
+        configuration=configuration,
+        limits=KvLimits(**directory.session_limits),
+    )
+    if catalog:
+        machine = Machine(records, limits)
+        put = Command(Put(DIRECTORY_KEY, directory.encode(), namespace=SYSTEM_NAMESPACE), Slot(-1))
+        machine.apply(FIRST_INDEX, FIRST_TERM, encode_batch([put], proposed_ms=0))
+        machine.flush()
+
+
+def create_first_replicas(plan: Directory, node: NodeId, wal: Wal, surroundings: Surroundings) -> Iterator[None]:
+    """Makes this node's replicas of a new cluster, one in each step; durable when it is exhausted.
+
+    Each takes a handful of fsyncs, so a caller on a loop lets the loop run between steps. Done again from the start if it
+    was interrupted.
+    """
+    for shard in plan.shards.values():
+        placed = shard.on_node(node)
+        if placed is not None:
+            create_first_replica(plan, shard, placed.replica, wal, surroundings)
+            yield
+    wal.sync()
+
+
+def create_first_replica(
+    directory: Directory, shard: DirectoryShard, replica: ReplicaId, wal: Wal, surroundings: Surroundings
+) -> None:
+    """Makes one of them, which exists once the caller has synced the log. A state that a crash left without a log is used,
+    or written again if it is damaged: nobody has relied on it."""
+    state = surroundings.open_state(replica, shard.shard)
+    found = None
+    try:
+        with suppress(Corruption):
+            found = state.open()
+        if found is None:
+            write = partial(write_first_state, directory=directory, shard=shard, limits=surroundings.limits)
+            state.bootstrap(first_meta(shard), write)
+    finally:
+        # A failed attempt may be repeated in the same process.
+        state.discard_live()
+    wal.create(replica, shard.shard, first_meta(shard))

@@ -1,0 +1,1 @@
+"""Spreads the cluster metadata and makes the Raft groups match it."""

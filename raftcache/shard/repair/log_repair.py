@@ -1,0 +1,79 @@
+"""Removes damage from the write-ahead log of a running node, whether it was found at startup, by a read or by the
+scrub.
+
+A damaged segment is *vacated*: the entries that are still needed are written again, from memory or from its sound parts, and the
+file is deleted once no replica is in limbo. For an entry that cannot be read any more:
+
+    at or below the checkpoint      the log is compacted
+    applied                         a checkpoint is taken first (`Checkpointing`); the replica serves and leads meanwhile
+    not applied                     the replica reopens with its log cut there, and gets the rest back (`Limbo`)
+
+Rules of this file:
+- one step of vacating per tick, between two syncs, and only while the disk has room.
+"""
+
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.lifecycle import Lifecycle
+from raftcache.shard.raft_groups.log_writer import NodeLog
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.replica.replica import Replica
+from raftcache.storage.wal.segment_check import SegmentCheck
+from raftcache.storage.wal.wal import ReplicaWrite
+
+
+class LogRepair:
+    """See the module. One per node; everything runs on the loop."""
+
+    def __init__(self, surroundings: Surroundings, places: Places, log: NodeLog, lifecycle: Lifecycle) -> None:
+        self.problem = ""
+        """The newest damage, until all of it is gone from the log; for the status."""
+        self._observer = surroundings.observer
+        self._places = places
+        self._log = log
+        self._wal = log.wal
+        self._lifecycle = lifecycle
+
+    def start(self) -> None:
+        """Reports what recovery has found."""
+        self._report_copies(self._wal.repaired)
+        self._report()
+
+    def found(self, check: SegmentCheck) -> bool:
+        """Repairs what a finished check has found. False if that is nothing, or of a segment that was to go anyway."""
+        known = len(self._wal.damage)
+        if check.damage is not None:
+            self._wal.condemn(check.number, check.damage)
+        return len(self._wal.damage) > known
+
+    def tick(self) -> None:
+        """Takes the next step of each repair."""
+        wal = self._wal
+        wal.condemn_unreadable()
+        self._report()
+        if wal.vacating:
+            for replica in self._places.replicas.values():
+                if replica.log.unreadable:
+                    self._do_without(replica)
+            if not self._log.full and not self._log.starved:
+                self._log.between_syncs("vacate", wal.vacate)
+        elif self.problem:
+            self.problem = ""
+            self._observer.event("log_repaired")
+
+    def _do_without(self, replica: Replica) -> None:
+        """Gets rid of the entry that cannot be read."""
+        index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
+        if index > applied:
+            self._lifecycle.rebuild(replica, str(replica.log.damage()))
+        elif newest is not None and index <= newest.index <= applied and not replica.stopped:
+            self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
+
+    def _report(self) -> None:
+        for damage in self._wal.damage:
+            self.problem = f"its log is being repaired: {damage}"
+            self._observer.event("log_damaged", file=damage.path, reason=str(damage))
+        self._wal.damage.clear()
+
+    def _report_copies(self, paths: list[str]) -> None:
+        for path in paths:
+            self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

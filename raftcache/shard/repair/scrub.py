@@ -1,0 +1,215 @@
+"""The scrub: a node reads all that it stores, again and again, so that damage is repaired while the other nodes are well.
+
+    what                       damage is repaired
+    hard state, small files    from memory
+    checkpoints                by a new checkpoint of the live state
+    segments of the log        by `LogRepair`
+    live records               from checkpoint and log, which is why these come first
+
+Rules of this file:
+- a pass is a generator that yields how it is to be resumed. Files are read in a thread, live records on the loop;
+- each tick grants its share of `scrub_bytes_per_second`, and what is not used lapses: there are no bursts;
+- a pass covers what was there when it began, so it ends under any load;
+- a finding counts only if the node still relies on the file: others are deleted while they are read;
+- no position survives a restart, because a start verifies all that it uses.
+
+Caveat: live records are read as clients read them. Damage on the disk below a cached page shows when the kernel drops that page.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.errors import Corruption
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.lifecycle import Lifecycle
+from raftcache.shard.raft_groups.log_writer import NodeLog
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.repair.log_repair import LogRepair
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.scrub import Audit
+from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.state.checkpoint_check import CheckpointCheck
+from raftcache.storage.state.store import StateLost
+from raftcache.storage.wal.segment_check import SegmentCheck
+
+PIECE_BYTES: Final = 128 << 10
+"""Of a file. A sync of the log waits behind one read for about a millisecond (at 100 MB/s)."""
+RECORD_BYTES_MIN: Final = 1536
+"""A record counts as this much at least: small ones cost CPU time, some 5 us. By default that is 0.7 % of a core."""
+FILE_BYTES: Final = 256 << 10
+"""Opening a checkpoint or a state counts as this much: it takes about a millisecond. By default 1,000 empty shards take four minutes."""
+STEP_NS: Final = 2 * NS_PER_MS
+"""Of live records at once. The loop waits for the disk at each page that is not cached."""
+NS_PER_BYTE: Final = 20
+"""So its time counts as bytes, too: by default the scrub takes 4 % of it at most."""
+PASS_BYTES_MIN: Final = 64 << 20
+"""A pass counts as this much at least: by default a node with little data begins one every 32 s."""
+NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
+"""How long `raftcache status` mentions a finding."""
+
+Pause = Callable[[Callable[[], None]], None]
+"""Calls its argument on the loop when the pass may go on."""
+
+
+class Scrub:
+    """See the module. One per node."""
+
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        places: Places,
+        log: NodeLog,
+        lifecycle: Lifecycle,
+        log_repair: LogRepair,
+        files: KeptFiles,
+    ) -> None:
+        settings = surroundings.settings
+        self._clock, self._scheduler, self._observer = surroundings.clock, surroundings.scheduler, surroundings.observer
+        self._replicas = places.replicas
+        self._log = log
+        self._lifecycle = lifecycle
+        self._log_repair = log_repair
+        self._files = files
+        self._bytes_per_tick = -(-settings.scrub_bytes_per_second * settings.tick_ns // NS_PER_SECOND)
+        self._credit_bytes = -PASS_BYTES_MIN
+        self._read_bytes = self._counted_bytes = 0
+        """Both of the present pass."""
+        self._piece_bytes = 0
+        """What the thread has just read."""
+        self._findings = self._found_ns = 0
+        self._running = self._closed = False
+        self._steps = self._passes()
+
+    def tick(self) -> None:
+        """Grants the next bytes."""
+        self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
+        if not self._running:
+            self._go_on()
+
+    def close(self) -> None:
+        """No further step begins."""
+        self._closed = True
+
+    def notices(self) -> list[str]:
+        """For `raftcache status`."""
+        if not self._findings or self._clock.monotonic_ns() - self._found_ns > NOTICE_NS:
+            return []
+        return [
+            f"check its disk: the scrub has found damage ({self._findings} since the start; its log names the files)"
+        ]
+
+    def _go_on(self) -> None:
+        self._running = self._credit_bytes > 0 and not self._closed
+        if self._running:
+            pause = next(self._steps)
+            pause(self._go_on)
+
+    def _passes(self) -> Iterator[Pause]:
+        while True:
+            began_ns, findings = self._clock.monotonic_ns(), self._findings
+            self._read_bytes = self._counted_bytes = 0
+            yield from self._small_files()
+            for replica_id in list(self._replicas):
+                if replica_id in self._replicas:
+                    yield from self._checkpoint(self._replicas[replica_id])
+            for check in self._log.wal.checks():
+                yield from self._segment(check)
+            for replica_id in list(self._replicas):
+                if replica_id in self._replicas:
+                    yield from self._live_records(self._replicas[replica_id])
+            seconds = round((self._clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
+            self._observer.event(
+                "scrub_finished", bytes=self._read_bytes, seconds=seconds, damaged=self._findings - findings
+            )
+            self._credit_bytes -= max(0, PASS_BYTES_MIN - self._counted_bytes)
+            yield self._scheduler.call_soon
+
+    # --- What is read -------------------------------------------------------------------------------------------------
+
+    def _small_files(self) -> Iterator[Pause]:
+        mended: list[str] = []
+        suspects: list[str] = []
+        yield partial(self._log.alone, "scrub", partial(_collect, self._log.wal.mend_hard_state, mended))
+        yield partial(self._scheduler.run_blocking, partial(_collect, self._files.suspects, suspects))
+        for path in suspects:
+            try:
+                if self._files.mend(path):
+                    mended.append(path)
+            except OSError as error:
+                self._report(path, f"it cannot be written again: {error}")
+        for path in mended:
+            self._report(path, "it is not what was written; it is written again from memory")
+
+    def _checkpoint(self, replica: Replica) -> Iterator[Pause]:
+        check = replica.state.check_newest()
+        if check is None:
+            return
+        self._charge(FILE_BYTES)
+        while not check.done:
+            yield self._read_piece(check)
+            self._pay(records=1, size=self._piece_bytes)
+        if self._serves(replica) and replica.state.refuse_damaged(check):
+            replica.wake()
+            self._count_finding()
+
+    def _segment(self, check: SegmentCheck) -> Iterator[Pause]:
+        while not check.done:
+            before = check.batches
+            yield self._read_piece(check)
+            self._pay(records=check.batches - before, size=self._piece_bytes)
+        if self._log_repair.found(check):
+            self._count_finding()
+
+    def _live_records(self, replica: Replica) -> Iterator[Pause]:
+        machine = replica.machine
+        if machine is None:
+            return
+        self._charge(FILE_BYTES)
+        audit = Audit(machine.table)
+        while not audit.done and self._serves(replica) and replica.machine is machine:
+            try:
+                self._audit_some(audit)
+            except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+                if isinstance(error, (Corruption, StateLost)):
+                    self._report(f"{replica.state.directory}/live", error.message)
+                self._lifecycle.on_error(replica, error)
+            yield self._scheduler.call_soon
+
+    def _audit_some(self, audit: Audit) -> None:
+        now_ns = self._clock.monotonic_ns
+        began_ns = now_ns()
+        records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
+        self._pay(records=records, size=size, took_ns=now_ns() - began_ns)
+
+    def _read_piece(self, check: CheckpointCheck | SegmentCheck) -> Pause:
+        def work() -> None:
+            self._piece_bytes = check.step(PIECE_BYTES)
+
+        return partial(self._scheduler.run_blocking, work)
+
+    def _serves(self, replica: Replica) -> bool:
+        return not replica.stopped and self._replicas.get(replica.replica_id) is replica
+
+    # --- Accounts -----------------------------------------------------------------------------------------------------
+
+    def _pay(self, *, records: int, size: int, took_ns: int = 0) -> None:
+        self._read_bytes += size
+        self._charge(max(size, max(1, records) * RECORD_BYTES_MIN, took_ns // NS_PER_BYTE))
+
+    def _charge(self, counted_bytes: int) -> None:
+        self._counted_bytes += counted_bytes
+        self._credit_bytes -= counted_bytes
+
+    def _report(self, path: str, reason: str) -> None:
+        self._count_finding()
+        self._observer.event("damage_found", file=path, reason=reason)
+
+    def _count_finding(self) -> None:
+        self._findings += 1
+        self._found_ns = self._clock.monotonic_ns()
+
+
+def _collect(find: Callable[[], list[str]], found: list[str]) -> None:
+    found.extend(find())

@@ -1,0 +1,1 @@
+"""One replica of a shard, and the reads and writes that wait on it."""

@@ -1,0 +1,319 @@
+"""One replica: a Raft core, its log, its state machine, and the requests that wait on them.
+
+A replica is a synchronous object that the engine steps; it has no task, no lock and no clock of its own. Its life in one
+turn of the loop:
+
+    offer() ... -> propose() + reads.ask() -> [engine: Ready, WAL, network] -> take() + apply() + serve_reads() -> replies
+
+The requests stand in `writes` and `reads`, each of which is a chapter of its own.
+
+Invariant: `machine.applied_index == raft.applied`, except inside `apply`.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.raft.core import Raft
+from raftcache.raft.messages import Entry, EntryKind, Ready, Role, data_bytes_of
+from raftcache.shard.env import Surroundings
+from raftcache.shard.replica.pending_requests import Requests
+from raftcache.shard.replica.reads import Reads
+from raftcache.shard.replica.shard_clock import ShardTime
+from raftcache.shard.replica.staleness import Freshness
+from raftcache.shard.replica.tracing import EntryTraces
+from raftcache.shard.replica.writes import Writes
+from raftcache.shard.request import Request
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.operations import PutManyResult, Result
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
+from raftcache.storage.state.store import StateStore
+from raftcache.storage.wal.wal import ReplicaLog
+from raftcache.time_budget import WorkBudget
+
+UNAPPLIED_ENTRIES_MAX = 1024
+"""Four times what a leader has in flight to a follower, and about a tenth of a second of work."""
+STEPS_PER_TURN = 8
+"""The work of a turn is done in so many steps, and the clock is read between them."""
+WORK_PER_LOG_BYTE = 128
+"""An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the default of
+`storage.log_bytes_per_checkpoint` allows 8 GiB of work, and replaying it takes some seconds, however small the entries are."""
+
+
+class Replica:
+    """See the module. The engine owns it and is the only one that calls it."""
+
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        requests: Requests,
+        *,
+        raft: Raft,
+        log: ReplicaLog,
+        state: StateStore,
+        machine: Machine | None,
+    ) -> None:
+        self.shard = log.shard
+        self.replica_id = log.replica
+        self.raft = raft
+        self.log = log
+        self.state = state
+        self.machine = machine
+        """None until a first snapshot is installed (a replica that joins an existing group)."""
+        self.stopped = ""
+        """Why this replica stopped for good (a bug was caught in it); empty while it runs."""
+        self.full = self.short = ""
+        """Why this replica, as leader, takes no writes that add to its state: there is no room here, or at no majority."""
+        self.jammed = False
+        """As leader it takes no deletes either: no majority has room even for them. Set by `Majorities`."""
+        self.state_bytes = 0
+        """What the live state takes, as last measured."""
+        settings = surroundings.settings
+        self.freshness = Freshness(raft, settings.tick_ns * settings.election_timeout_ticks)
+        self.checkpoint_log_bytes = 0
+        """Bytes of log entries applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
+        self.unapplied: deque[Entry] = deque()
+        """Committed entries that the Raft core has handed out. The first one may be applied in part."""
+        self.unapplied_bytes = 0
+        """Bytes of the data of `unapplied`."""
+        self.flush_waits = False
+        """Set by `StateUpkeep` while a flush waits for the end of an entry. The turn then ends with that entry."""
+        self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
+        self._entry_work_bytes = 0
+        """The work that the first entry of `unapplied` has caused so far."""
+        self.room_bytes = 0
+        """What the live state may still take, as last measured; 0 = not yet."""
+        self.known_leader = ReplicaId(0)
+        """The leader at the engine's last look; a change of it wakes parked requests."""
+        self.last_leader = ReplicaId(0)
+        """The one before it, however long there was none in between."""
+        self.called_to_lead = False
+        """Its last campaign was a hand-over."""
+        self.known_role, self.known_regressions = Role.FOLLOWER, 0
+        self.led_since_ns = 0
+        """Since when it has its present role."""
+        self.sent_home_ns = 0
+        """When its leadership was last handed to the preferred replica."""
+        self.hand_overs: tuple[Term, dict[ReplicaId, int]] = (Term(0), {})
+        """In this term, how often each voter was told to take over. If the replica still leads, it was in vain."""
+        self.leader_changes = 0
+        self.elections = 0
+        """Campaigns of this replica; pre-votes do not count."""
+        self.commands_applied = 0
+        self.requests_offered = 0
+        """Reads and writes that came to this replica: its load."""
+        self.rebuilding = False
+        """Stopped only until its state is rebuilt from checkpoint and log."""
+        self.refetching = False
+        """... and its checkpoints are as wrong as that: from a snapshot of its leader."""
+        self.compare_at: tuple[Index, Callable[[Machine], None]] = (Index(0), lambda machine: None)
+        """Whom to show the state when exactly this much is applied."""
+        self.idle_ticks = 0
+        self.on_wake: Callable[[], None] | None = None
+        """Set by `Sleep` while the replica sleeps."""
+        tracer = surroundings.tracer
+        self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
+        self.time = ShardTime(0 if machine is None else machine.clock_ms, surroundings.clock.monotonic_ns())
+        self.writes = Writes(surroundings, requests, raft, self.shard, self.time, self.traces)
+        remembered = log.committed or log.last_index()
+        self.reads = Reads(surroundings, requests, raft, self.shard, self.freshness, self.time, remembered)
+        self._requests = requests
+
+    def count_on(self, earlier: "Replica") -> None:
+        """Takes the place of an object that was given up: counters never go back while the process lives."""
+        self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
+        self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
+        self.time.told, self.requests_offered = earlier.time.told, earlier.requests_offered
+
+    @property
+    def replaying(self) -> bool:
+        """Whether its state is far behind its log, after a crash or a move. As leader it would keep clients waiting."""
+        return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
+
+    @property
+    def leads(self) -> bool:
+        return self.raft.role is Role.LEADER and not self.stopped
+
+    @property
+    def knows_time(self) -> bool:
+        """Whether it leads, and has settled the shard's time with the voters."""
+        return self.leads and self.time.settled_term == self.raft.term
+
+    # --- Sleep --------------------------------------------------------------------------------------------------------
+
+    @property
+    def asleep(self) -> bool:
+        return self.on_wake is not None
+
+    def wake(self) -> None:
+        """It has something to do: its sleep ends, or is put off."""
+        self.idle_ticks = 0
+        on_wake = self.on_wake
+        if on_wake is not None:
+            self.on_wake = None
+            on_wake()
+
+    def is_idle(self) -> bool:
+        """Whether it has no request, and no chore that goes on tick by tick."""
+        machine = self.machine
+        if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
+            return False
+        if self.freshness.doubts or self.full or self.log.unreadable or self.log.snapshot() is None or self.unapplied:
+            return False
+        loaded = self.room_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
+        return loaded and not machine.table.slot_orders and not machine.namespaces.leftovers()
+
+    # --- Requests -----------------------------------------------------------------------------------------------------
+
+    def offer(self, requests: list[Request]) -> None:
+        """Queues requests for the leader; the next `propose` and `reads.ask` take them up."""
+        self.requests_offered += len(requests)
+        for request in requests:
+            request.replica = self.replica_id
+            if request.operation.writes():
+                self.writes.offer(request)
+            else:
+                self.reads.offer(request)
+
+    def offer_stale(self, reads: list[Request]) -> None:
+        """Queues stale reads."""
+        self.requests_offered += len(reads)
+        for request in reads:
+            request.replica = self.replica_id
+            self.reads.offer_stale(request)
+
+    def propose(self, now_ns: int) -> None:
+        """Proposes the queued writes."""
+        assert self.machine is not None, f"replica {self.replica_id} leads without a state"
+        self.writes.propose(self.machine, now_ns)
+
+    def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
+        """Answers the reads that are ready, until `budget` is spent or they have used `share_bytes`. Raises:
+        `Corruption`, `StateLost`.
+        """
+        if self.machine is not None:
+            self.reads.serve(self.machine, now_ns, budget, share_bytes)
+
+    def busy(self) -> bool:
+        """Whether the next turn has something to propose or to ask."""
+        return self.writes.may_propose() or self.reads.may_ask()
+
+    @property
+    def unplaced(self) -> bool:
+        """Whether the Raft core refuses the queued requests, because it knows no leader or hands over."""
+        return self.writes.unplaced or self.reads.unplaced
+
+    def release_unproposed(self) -> list[Request]:
+        """Returns the queued requests, for another leader."""
+        if not (self.writes.queued or self.reads.queued or self.unplaced):
+            # Followers are asked in every turn.
+            return []
+        released = self.writes.release() + self.reads.release()
+        for request in released:
+            request.replica = NO_REPLICA
+        return released
+
+    def drop_answered(self) -> None:
+        """Forgets answered requests, so that queues do not grow while nothing moves."""
+        self.writes.drop_answered()
+        self.reads.drop_answered()
+
+    def abandon(self, refusal: RaftCacheError) -> None:
+        """Ends all requests of this replica: its state is gone or being replaced."""
+        self.wake()
+        for request in self._requests.at(self.replica_id):
+            if request.begun and self.stopped and not self.rebuilding:
+                # A bug stopped this replica, and this request may have caused it: tried again elsewhere, it could stop them all.
+                self._requests.end(request, RaftCacheError(refusal.message), self.shard)
+            else:
+                self._requests.end(request, refusal, self.shard)
+        self.writes.clear()
+        self.reads.clear()
+
+    # --- What the core hands out --------------------------------------------------------------------------------------
+
+    def take(self, ready: Ready, now_ns: int) -> None:
+        """Queues the committed entries of `ready` for `apply`, and passes its confirmed and dropped read indexes to the
+        waiting reads.
+        """
+        if ready.committed:
+            self.writes.committed(ready.committed[-1].index, now_ns)
+            self.unapplied.extend(ready.committed)
+            self.unapplied_bytes += data_bytes_of(ready.committed)
+        if ready.reads_dropped:
+            self.reads.dropped(ready.reads_dropped)
+        if ready.read_states:
+            self.reads.confirmed(ready.read_states, now_ns)
+            self._note_applied()
+
+    def apply(self, now_ns: int, budget: WorkBudget) -> None:
+        """Applies queued entries until `budget` is spent. It always does at least one step, which is an entry or a part
+        of a costly one.
+
+        Raises: `Corruption` if an entry or a record is damaged; `StateLost` if the replica's state is gone.
+        """
+        machine = self.machine
+        assert machine is not None, f"replica {self.replica_id} was handed entries before it had a state"
+        while True:
+            self._apply_step(machine, budget)
+            if not self.unapplied or budget.spent():
+                break
+        self.time.applied(machine.clock_ms, now_ns)
+        if machine.applied_index > self.raft.applied:
+            self.log.committed = machine.applied_index
+            self.raft.applied_to(machine.applied_index)
+            self._note_applied()
+
+    def _apply_step(self, machine: Machine, budget: WorkBudget) -> None:
+        entry, before_bytes = self.unapplied[0], machine.table.work_bytes
+        results: list[Result] = []
+        span = self.traces.applying(entry.index) if self.traces is not None else None
+        if machine.mid_entry:
+            results = machine.resume(self._step_bytes)
+        elif entry.kind is EntryKind.COMMANDS:
+            results = machine.apply(entry.index, entry.term, entry.data, self._step_bytes)
+        elif entry.kind is EntryKind.CONFIGURATION:
+            machine.apply_configuration(entry.index, entry.term, entry.data)
+        else:
+            machine.apply_empty(entry.index, entry.term)
+        work_bytes = RECORD_WORK_BYTES + machine.table.work_bytes - before_bytes
+        budget.charge(work_bytes)
+        self._entry_work_bytes += work_bytes
+        self.commands_applied += sum([result.count if type(result) is PutManyResult else 1 for result in results])
+        complete = not machine.mid_entry
+        if complete:
+            self.unapplied.popleft()
+            self.unapplied_bytes -= len(entry.data)
+            self.checkpoint_log_bytes += max(len(entry.data), self._entry_work_bytes // WORK_PER_LOG_BYTE)
+            self._entry_work_bytes = 0
+            if entry.index == self.compare_at[0]:
+                self.compare_at[1](machine)
+            if self.flush_waits:
+                budget.exhaust()
+        self.writes.applied(entry, results, complete=complete)
+        if span is not None and self.traces is not None:
+            span.end()
+            if complete:
+                self.traces.answered(entry.index)
+
+    def replace_machine(self, machine: Machine) -> None:
+        """Switches to a state machine that was restored from a snapshot, and drops the queued entries, which the
+        snapshot includes.
+        """
+        self.machine = machine
+        self.unapplied.clear()
+        self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
+
+    def _note_applied(self) -> None:
+        self.reads.applied(self.raft.applied)
+        self._note_level()
+
+    def heard(self, commit: Index, term: Term, now_ns: int) -> None:
+        """See `Freshness.heard`."""
+        self.freshness.heard(commit, term, now_ns)
+        self._note_level()
+
+    def _note_level(self) -> None:
+        if self.machine is not None:
+            self.freshness.applied(self.machine.applied_index, self.machine.applied_term)

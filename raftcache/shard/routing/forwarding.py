@@ -1,0 +1,222 @@
+"""Requests on their way to another node, and the replies on their way back: one payload each, all of one shard.
+
+Rules of this file:
+- operations and results have the encoding of `statemachine.codec`: a forwarded write is encoded once, for the wire and for the log;
+- deadlines travel as the time that is left, never as a clock reading;
+- a payload of replies has a size limit, which only reads obey: the result of a write cannot be asked for again. A read that does not
+  fit is answered with `AGAIN`, and mostly not even done (`AnswerRoom`). At least one read fits, so asking again comes to an end;
+  but no read is done for a node that does not take its answers, and that node asks again with its next tick;
+- a payload must parse to its last byte, else `ValueError`; a newer format raises `UnsupportedVersion`.
+"""
+
+import struct
+from collections.abc import Callable
+
+from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.ids import Index, ShardId, Slot
+from raftcache.shard.request import AnswerRoom, Consistency, Reply, Request
+from raftcache.statemachine.codec import decode_operation, encode_operation
+from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
+from raftcache.statemachine.operations import GetResult, Result, ScanResult, SessionStamp, result_bytes, value_bytes
+
+FORMAT = 1
+REPLY_BYTES_MAX = 4 << 20
+"""What is read for one payload, but for the one read that is always let through."""
+WRITE_REPLY_BYTES_MAX = 64 << 20
+"""Beyond it the results of one payload are replaced by errors. A sender asks for half of it at most, but cannot know the size of the
+result that a session has kept for a repeated write."""
+AGAIN = {"again": "payload"}
+"""Metadata of the refusal of a read whose reply did not fit; the sender asks again, at once where others did fit."""
+_HEAD = struct.Struct("<BII")  # format, shard, count
+_REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
+_STAMP = struct.Struct("<QQQ")
+_TRACEPARENT = struct.Struct("55s")
+_REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
+
+_HAS_STAMP = 1
+_STALE = 2
+_WHOLE_SHARD = 4
+_TRACED = 8
+
+_MS = 1_000_000
+
+
+def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> bytes:
+    """One payload with all `requests`, which all belong to `shard`."""
+    parts = [_HEAD.pack(FORMAT, shard, len(requests))]
+    for request in requests:
+        body = encode_operation(request.operation)
+        flags = _STALE if request.consistency is Consistency.STALE else 0
+        if request.shard is not None:
+            flags |= _WHOLE_SHARD
+        if request.stamp is not None:
+            flags |= _HAS_STAMP
+        traceparent = request.span.traceparent() if request.span is not None and request.span.recording else ""
+        if traceparent:
+            flags |= _TRACED
+        left_ms = min(max(0, (request.deadline_ns - now_ns) // _MS), 0xFFFFFFFF)
+        parts.append(_REQUEST.pack(flags, request.slot, left_ms, len(body)))
+        parts.append(body)
+        if request.stamp is not None:
+            stamp = request.stamp
+            parts.append(_STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked))
+        if traceparent:
+            parts.append(_TRACEPARENT.pack(traceparent.encode()))
+    return b"".join(parts)
+
+
+def not_read() -> Unavailable:
+    """The answer to a read for which there is no room."""
+    return Unavailable("the replies did not fit into one message between nodes", metadata=AGAIN)
+
+
+def decode_requests(
+    payload: bytes, now_ns: int, crowded: Callable[[], bool] = lambda: False
+) -> tuple[ShardId, list[Request]]:
+    """The requests, marked as forwarded; each `token` is its position in the list. `crowded` as in `AnswerRoom`.
+
+    Raises: `ValueError`, `UnsupportedVersion`.
+    """
+    shard_number, count = _read_head(payload)
+    shard = ShardId(shard_number)
+    at = _HEAD.size
+    room = AnswerRoom(REPLY_BYTES_MAX, crowded)
+    requests = []
+    try:
+        for position in range(count):
+            flags, slot, left_ms, size = _REQUEST.unpack_from(payload, at)
+            at += _REQUEST.size
+            if at + size > len(payload):
+                raise ValueError("a forwarded operation is cut short")
+            operation = decode_operation(payload[at : at + size])
+            at += size
+            stamp = None
+            if flags & _HAS_STAMP:
+                stamp = SessionStamp(*_STAMP.unpack_from(payload, at))
+                at += _STAMP.size
+            traceparent = ""
+            if flags & _TRACED:
+                traceparent = _TRACEPARENT.unpack_from(payload, at)[0].decode("ascii")
+                at += _TRACEPARENT.size
+            whole_shard = bool(flags & _WHOLE_SHARD)
+            if not (0 <= slot < SLOT_COUNT or (slot == SHARD_WIDE and whole_shard)):
+                raise ValueError(f"a forwarded request is for slot {slot}")
+            requests.append(
+                Request(
+                    token=position,
+                    operation=operation,
+                    slot=Slot(slot),
+                    deadline_ns=now_ns + left_ms * _MS,
+                    shard=shard if whole_shard else None,
+                    stamp=stamp,
+                    consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
+                    here_only=True,
+                    room=room,
+                    traceparent=traceparent,
+                )
+            )
+    except struct.error as error:
+        raise ValueError(f"a forwarded list of requests is cut short: {error}") from error
+    if at != len(payload):
+        raise ValueError(f"a forwarded list of requests has {len(payload) - at} trailing bytes")
+    return shard, requests
+
+
+def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> bytes:
+    """The replies in the order of their tokens, which are the positions of the requests; see the module on `bytes_max`."""
+    ordered = sorted(replies, key=_position)
+    bodies = [encode_outcome(reply.result) for reply in ordered]
+    size = sum(map(len, bodies))
+    if size > bytes_max:
+        again = encode_outcome(not_read())
+        reads = [at for at, reply in enumerate(ordered) if isinstance(reply.result, (GetResult, ScanResult))]
+        for at in reversed(reads[1:]):
+            if size <= bytes_max:
+                break
+            size += len(again) - len(bodies[at])
+            bodies[at] = again
+    parts = [_HEAD.pack(FORMAT, shard, len(replies))]
+    for reply, body in zip(ordered, bodies, strict=True):
+        parts.append(_REPLY.pack(reply.index, min(reply.age_ms, 0xFFFFFFFF), len(body)))
+        parts.append(body)
+    return b"".join(parts)
+
+
+def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
+    """The replies to `requests`, each under its request's own token. Raises: `ValueError`, `UnsupportedVersion`."""
+    shard_number, count = _read_head(payload)
+    if count != len(requests):
+        raise ValueError(f"{count} replies to {len(requests)} requests")
+    at = _HEAD.size
+    replies = []
+    try:
+        for request in requests:
+            index, age_ms, size = _REPLY.unpack_from(payload, at)
+            at += _REPLY.size
+            outcome = decode_outcome(payload[at : at + size])
+            at += size
+            replies.append(Reply(request.token, outcome, ShardId(shard_number), Index(index), age_ms))
+    except struct.error as error:
+        raise ValueError(f"a list of replies is cut short: {error}") from error
+    if at != len(payload):
+        raise ValueError(f"a list of replies has {len(payload) - at} trailing bytes")
+    return replies
+
+
+def refuse_requests(payload: bytes, refusal: RaftCacheError) -> bytes:
+    """The replies of a node that takes none of them. Raises: `ValueError`, `UnsupportedVersion`."""
+    shard, requests = decode_requests(payload, 0)
+    return encode_replies(shard, [Reply(request.token, refusal) for request in requests], bytes_max=REPLY_BYTES_MAX)
+
+
+class AnswerSink:
+    """Collects the replies to the requests of one payload, and answers it when the last reply is there."""
+
+    def __init__(
+        self, shard: ShardId, expected: int, respond: Callable[[bytes], None], collected: Callable[[int], None]
+    ) -> None:
+        """`collected` is told how many bytes are held here, and, with a minus, that they are not any more."""
+        self._shard = shard
+        self._expected = expected
+        self._respond = respond
+        self._collected = collected
+        self._replies: list[Reply] = []
+        self._bytes = 0
+
+    def deliver(self, replies: list[Reply]) -> None:
+        size = 0
+        for reply in replies:
+            if not isinstance(reply.result, RaftCacheError):
+                if self._bytes + size > WRITE_REPLY_BYTES_MAX and value_bytes(reply.result):
+                    reply.result = _left_out(reply.result)
+                else:
+                    size += result_bytes(reply.result)
+        self._replies.extend(replies)
+        assert len(self._replies) <= self._expected, f"{len(self._replies)} replies to {self._expected} requests"
+        if len(self._replies) < self._expected:
+            self._bytes += size
+            self._collected(size)
+            return
+        self._collected(-self._bytes)
+        self._respond(encode_replies(self._shard, self._replies, bytes_max=REPLY_BYTES_MAX))
+
+
+def _left_out(result: Result) -> RaftCacheError:
+    return OutcomeUnknown(f"the result, of {value_bytes(result)} bytes, did not fit into one message between nodes")
+
+
+def _position(reply: Reply) -> int:
+    assert isinstance(reply.token, int), f"a forwarded request's token is its position, not {reply.token!r}"
+    return reply.token
+
+
+def _read_head(payload: bytes) -> tuple[int, int]:
+    if len(payload) < _HEAD.size:
+        raise ValueError(f"a forwarded list of {len(payload)} bytes is shorter than its head")
+    version, shard, count = _HEAD.unpack_from(payload)
+    if version > FORMAT:
+        raise UnsupportedVersion(
+            f"another node forwards in format {version}, this release reads up to {FORMAT}: finish the upgrade"
+        )
+    return shard, count

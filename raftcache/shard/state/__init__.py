@@ -1,0 +1,1 @@
+"""Moves a replica's state to disk and to other nodes: flushes, checkpoints, snapshots and backups."""

@@ -1,0 +1,1 @@
+"""Streams changes of keys to watchers."""

@@ -1,0 +1,205 @@
+"""Pages of history between nodes: for a shard that has no replica here, or whose history here begins too late.
+
+    question   shard u32 | after u64 | through u64 | offset u64 | slot ranges: lo u16, hi u16
+    answer     through u64 | age in ns u64 | bytes of the page u64 | a piece of it
+               or, if the page is gone, the newest revision u64; or nothing: ask elsewhere
+    page       changes: kind u8 | namespace u32 | revision u64 | three lengths u32 | key | old | new
+
+Rules of this file:
+- the asking node pulls, so the answering one queues nothing. A question without news waits for some, at most until the next tick;
+- one revision may be larger than a frame, so a page comes in pieces. Later questions name its `through`, and an offset;
+- an idle follower learns of a commit a heartbeat late. While its history is read, it asks its leader to say so at once.
+"""
+
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftcache.errors import Compacted, RaftCacheError, Unavailable
+from raftcache.ids import NodeId, ShardId
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.rpc.answers import Respond
+from raftcache.shard.rpc.kinds import KIND_HISTORY, KIND_WATCHED
+from raftcache.shard.watch.history import Histories, Page
+from raftcache.statemachine.model.watch_position import SlotRanges
+from raftcache.statemachine.tables.changes import Change, ChangeKind
+
+WATCHED_TICKS: Final = 30
+"""For how long a leader pushes commits when asked to. It is asked three times as often."""
+PAGES_PER_ANSWER: Final = 8
+"""A node falls behind a shard that writes more than this in a round trip: some 2,000 overwrites of 100 bytes."""
+
+_QUESTION: Final = struct.Struct("<IQQQ")
+_RANGE: Final = struct.Struct("<HH")
+_ANSWER: Final = struct.Struct("<QQQ")
+_CHANGE: Final = struct.Struct("<BIQIII")
+_SHARD: Final = struct.Struct("<I")
+_GONE: Final = struct.Struct("<Q")
+
+OnPage = Callable[[Page | RaftCacheError, int], None]
+"""Takes a page and its replica's age in nanoseconds; or `Compacted`, or `Unavailable`."""
+
+
+@dataclass(slots=True)
+class _Fetch:
+    """One page on its way here."""
+
+    shard: ShardId
+    ranges: SlotRanges
+    after: int
+    done: OnPage
+    nodes: list[NodeId]
+    """Still to be asked, in this order."""
+    gone: bool
+    """Whether some replica no longer has the page."""
+    newest: int = 0
+    """The highest revision of those replicas."""
+    through: int = 0
+    data: bytes = b""
+
+
+class HistoryExchange:
+    """See the module. One per node."""
+
+    def __init__(self, surroundings: Surroundings, places: Places, histories: Histories) -> None:
+        self._settings, self._network, self._clock = surroundings.settings, surroundings.network, surroundings.clock
+        self._places = places
+        self._histories = histories
+        self._ticks = 0
+        self._waiting: dict[ShardId, list[tuple[bytes, Respond]]] = {}
+        """Questions without news."""
+        self._failed: dict[NodeId, int] = {}
+        """The tick at which a node last was of no help."""
+        self._told: dict[ShardId, tuple[NodeId | None, int]] = {}
+        """Which leader was asked to push commits, and at which tick."""
+        self._watched: dict[ShardId, int] = {}
+        """Up to which tick the replica here pushes them."""
+
+    def tick(self) -> None:
+        """Answers the questions that wait, and ends pushing for followers that no longer ask."""
+        self._ticks += 1
+        for shard in list(self._waiting):
+            self.release(shard)
+        for shard, until in list(self._watched.items()):
+            if until < self._ticks:
+                del self._watched[shard]
+                self._push_commits(shard, self._settings.push_commits)
+
+    # --- Asking -------------------------------------------------------------------------------------------------------
+
+    def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage, *, gone_here: bool) -> None:
+        """Asks the shard's other replicas for the page after a revision, one by one until one has it."""
+        listed = self._places.directory.shards.get(shard)
+        nodes = [] if listed is None else [each.node for each in listed.replicas if each.node != self._places.node]
+        leader = self._places.leader_node(shard)
+        nodes.sort(key=lambda node: (not self._network.connected(node), self._failed.get(node, 0), node == leader))
+        self._ask(_Fetch(shard, ranges, after, done, nodes, gone_here))
+
+    def _ask(self, fetch: _Fetch) -> None:
+        if not fetch.nodes:
+            fetch.done(
+                _compacted(fetch) if fetch.gone else Unavailable(f"no replica of shard {fetch.shard} answers"), 0
+            )
+            return
+        question = _QUESTION.pack(fetch.shard, fetch.after, fetch.through, len(fetch.data))
+        question += b"".join([_RANGE.pack(lo, hi) for lo, hi in fetch.ranges])
+        deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
+        self._network.request(
+            fetch.nodes[0], KIND_HISTORY, question, lambda answer: self._on_answer(fetch, answer), deadline_ns
+        )
+
+    def _on_answer(self, fetch: _Fetch, answer: bytes | RaftCacheError) -> None:
+        if isinstance(answer, RaftCacheError) or len(answer) < _ANSWER.size:
+            self._failed[fetch.nodes.pop(0)] = self._ticks
+            if isinstance(answer, bytes) and len(answer) == _GONE.size:
+                fetch.gone, fetch.newest = True, max(fetch.newest, _GONE.unpack(answer)[0])
+            fetch.through, fetch.data = 0, b""
+        else:
+            fetch.through, age_ns, size = _ANSWER.unpack_from(answer)
+            fetch.data += answer[_ANSWER.size :]
+            if len(fetch.data) >= size:
+                fetch.done(Page(fetch.after, fetch.through, _decode(fetch.data)), age_ns)
+                return
+        self._ask(fetch)
+
+    # --- Answering ----------------------------------------------------------------------------------------------------
+
+    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+        """Answers `KIND_HISTORY`. Raises: `struct.error`."""
+        self._answer(payload, respond, may_wait=True)
+
+    def release(self, shard: ShardId) -> None:
+        """Answers the questions that wait for news of this shard."""
+        if shard in self._waiting:
+            for question, respond in self._waiting.pop(shard):
+                self._answer(question, respond, may_wait=False)
+
+    def _answer(self, question: bytes, respond: Respond, *, may_wait: bool) -> None:
+        shard, after, through, offset = _QUESTION.unpack_from(question)
+        history = self._histories.current(shard, tuple(_RANGE.iter_unpack(question[_QUESTION.size :])))
+        if history is None or history.revision < through:
+            respond(b"")
+        elif after < history.floor:
+            respond(_GONE.pack(history.revision))
+        elif may_wait and after >= history.revision:
+            self.want_commits(shard)
+            self._waiting.setdefault(shard, []).append((question, respond))
+        else:
+            page = history.page(after, through_max=through, pages=PAGES_PER_ANSWER)
+            data = _encode(page.changes)
+            head = _ANSWER.pack(page.through, self._histories.age_ns(shard), len(data))
+            respond(head + data[offset : offset + self._settings.frame_bytes_max // 2])
+
+    # --- Commits without delay ----------------------------------------------------------------------------------------
+
+    def want_commits(self, shard: ShardId) -> None:
+        """Somebody waits for the changes of the replica here."""
+        leader = self._places.leader_node(shard)
+        told, at = self._told.get(shard, (None, 0))
+        if leader is not None and (leader != told or self._ticks - at >= WATCHED_TICKS // 3):
+            self._told[shard] = leader, self._ticks
+            deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
+            self._network.request(leader, KIND_WATCHED, _SHARD.pack(shard), lambda answer: None, deadline_ns)
+
+    def on_watched(self, payload: bytes) -> bytes:
+        """Answers `KIND_WATCHED`. Raises: `struct.error`."""
+        (shard,) = _SHARD.unpack(payload)
+        self._watched[shard] = self._ticks + WATCHED_TICKS
+        self._push_commits(shard, True)
+        return b""
+
+    def _push_commits(self, shard: ShardId, push: bool) -> None:
+        replica = self._places.local(shard)
+        if replica is not None:
+            replica.raft.config = replace(replica.raft.config, push_commits=push)
+
+
+def _compacted(fetch: _Fetch) -> Compacted:
+    return Compacted(
+        f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes): "
+        "list the keys again, then watch from the position that comes with this error",
+        metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest, fetch.after))},
+    )
+
+
+def _encode(changes: list[Change]) -> bytes:
+    parts: list[bytes] = []
+    for change in changes:
+        key, old, new = change.key, change.old or b"", change.new or b""
+        head = _CHANGE.pack(change.kind, change.namespace, change.revision, len(key), len(old), len(new))
+        parts += (head, key, old, new)
+    return b"".join(parts)
+
+
+def _decode(data: bytes) -> list[Change]:
+    changes, at = [], 0
+    while at < len(data):
+        kind, namespace, revision, key_bytes, old_bytes, new_bytes = _CHANGE.unpack_from(data, at)
+        key_at = at + _CHANGE.size
+        old_at, new_at = key_at + key_bytes, key_at + key_bytes + old_bytes
+        at = new_at + new_bytes
+        old, new = data[old_at:new_at] or None, data[new_at:at] or None
+        changes.append(Change(ChangeKind(kind), namespace, data[key_at:old_at], revision, old, new))
+    return changes

@@ -1,0 +1,320 @@
+"""The watchers of a node, from their confirmation to their end.
+
+    open ──► each shard's leader tells its revision ──► created ──► events, progress marks ──► ended, with a position
+
+Rules of this file:
+- "now" is the revision of a linearizable read, however far the replica here lags. All watchers that wait share one read;
+- silence means that nothing happened. Where that is not known for an election timeout, watchers end as `Unavailable`;
+- an exception in a sink ends that sink's watcher, and nothing else;
+- a turn does a bounded amount of work for watchers, after the replies to requests have left.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable
+from raftcache.ids import ShardId
+from raftcache.shard.env import Surroundings
+from raftcache.shard.raft_groups.ready_queue import Agenda
+from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.request import OneReply, Reply, ReplySink, Request
+from raftcache.shard.settings import MS
+from raftcache.shard.watch.feed import WATCHER_COST, Feed
+from raftcache.shard.watch.history import Histories
+from raftcache.shard.watch.history_fetch import HistoryExchange
+from raftcache.shard.watch.supervised_sink import SupervisedSink
+from raftcache.shard.watch.watcher import Cursor, Selection, Watcher, WatchSink
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.model.watch_position import Position, SlotRanges, bad_position
+from raftcache.statemachine.operations import Scan, ScanResult
+from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
+
+CURSOR_BYTES: Final = 2_000
+"""The memory of a watcher of one key, with its cursor."""
+COST_PER_TURN: Final = 32 * WATCHER_COST
+"""A write to one of many connections takes 160 us, so 32 hold the event loop for 5 ms."""
+COST_PER_APPLIED: Final = 3
+"""More for each change that the turn has applied, or writers would outrun watchers: to sort it, to send it, and to catch up."""
+BUDGET_NS: Final = 3 * TURN_BUDGET_NS
+"""The time of one turn, whatever the costs allow. It is three times that of applying, for the same reason."""
+AT_ONCE_MAX: Final = 64
+"""The number of watchers that `for_each` handles before it returns."""
+PAUSE_NS_MAX: Final = 10_000 * MS
+"""A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
+
+
+class Watches:
+    """See the module. One per node; everything runs on the loop."""
+
+    def __init__(
+        self,
+        surroundings: Surroundings,
+        places: Places,
+        agenda: Agenda,
+        submit: Callable[[Sequence[Request], ReplySink], None],
+    ) -> None:
+        self.histories = Histories(surroundings, places)
+        self.exchange = HistoryExchange(surroundings, places, self.histories)
+        self.watchers: dict[Watcher, None] = {}
+        self.too_slow = self.compacted = 0
+        """Watchers that were ended for these reasons."""
+        self._clock = surroundings.clock
+        self._observer = surroundings.observer
+        self._patience_ns = surroundings.settings.patience_ns
+        self._places = places
+        self._agenda = agenda
+        self._submit = submit
+        self._cursors = 0
+        self._cursors_max = surroundings.settings.watch_cursors_max
+        self._budget = TimeBudget(self._clock, BUDGET_NS)
+        self._feeds: dict[ShardId, Feed] = {}
+        self._work: deque[Iterator[int]] = deque()
+        """Each yields what its steps cost."""
+        self._tending = False
+        self._namespaces_epoch = 0
+        """Of the list that the watchers were last compared with."""
+
+    # --- What a front asks --------------------------------------------------------------------------------------------
+
+    def open(
+        self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
+    ) -> Watcher:
+        """Creates and returns a watcher that starts after `position`, or now if that is empty. `sink` is first called
+        in a later event loop iteration.
+
+        A watcher takes one cursor per shard. `held` is the number of cursors that the same client has already; a client
+        may take four fifths of those that other clients leave free.
+
+        Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
+        """
+        directory = self._places.directory
+        slots = self._slots_of(selection)
+        if self._cursors + len(slots) + held // 4 > self._cursors_max:
+            raise Overloaded(
+                f"this node serves {self._cursors_max} watchers, counted once per shard, and one stream gets four fifths of those "
+                "that are free: use another node"
+            )
+        start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])
+        if start.cluster != directory.cluster:
+            raise bad_position("comes from another cluster")
+        if position and start.namespace != selection.namespace:
+            raise bad_position("comes from another namespace, or from a dropped one of this name")
+        watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
+        watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
+        for shard, ranges in slots.items():
+            if shard in self._feeds and self._has_moved(self._feeds[shard]):
+                raise _moved(shard)
+            watcher.cursors.append(Cursor(watcher, shard, start.within(ranges), from_now=not position))
+        watcher.unconfirmed = len(slots)
+        self._cursors += len(slots)
+        self.watchers[watcher] = None
+        for cursor in watcher.cursors:
+            feed = self._feed_of(cursor.shard)
+            feed.watchers[watcher] = None
+            feed.unconfirmed[cursor] = None
+            self._ask_revision(feed)
+        return watcher
+
+    def resume(self, watcher: Watcher) -> None:
+        """Its sink has room again."""
+        while watcher.paused:
+            self._join(watcher.paused.pop())
+
+    def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
+        """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later event loop
+        iterations.
+        """
+
+        def later() -> Iterator[int]:
+            for watcher in watchers[AT_ONCE_MAX:]:
+                act(watcher)
+                yield WATCHER_COST // 8
+
+        for watcher in watchers[:AT_ONCE_MAX]:
+            act(watcher)
+        if len(watchers) > AT_ONCE_MAX:
+            self._begin(later())
+
+    def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
+        """Tells the sink, and forgets the watcher. May be called again."""
+        if watcher.over:
+            return
+        watcher.over = True
+        del self.watchers[watcher]
+        self._cursors -= len(watcher.cursors)
+        if isinstance(error, Compacted):
+            self.compacted += 1
+        for cursor in watcher.cursors:
+            feed = self._feeds[cursor.shard]
+            cursor.leave()
+            feed.unconfirmed.pop(cursor, None)
+            if isinstance(error, Compacted):
+                # A list that is read from now on includes everything up to here.
+                cursor.revision = feed.newest
+            del feed.watchers[watcher]
+            if not feed.watchers:
+                del self._feeds[cursor.shard]
+        position = watcher.position()
+        watcher.cursors, watcher.paused = [], []
+        watcher.sink.ended(error, position)
+
+    def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
+        """Reports the bug, and ends the watcher as soon as the step that called its sink is over."""
+        self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
+        self._begin(self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log")))
+
+    def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
+        for watcher in watchers:
+            self.end(watcher, error)
+            yield WATCHER_COST
+
+    # --- To the confirmation ------------------------------------------------------------------------------------------
+
+    def _slots_of(self, selection: Selection) -> dict[ShardId, SlotRanges]:
+        """Where its keys may lie. Raises: `Unavailable`."""
+        if selection.is_one_key():
+            slot = slot_of(selection.lo)
+            if self._places.owner(slot) >= 0:
+                return {self._places.owner(slot): ((slot, slot + 1),)}
+        else:
+            shards = self._places.directory.shards.values()
+            if sum([hi - lo for shard in shards for lo, hi in shard.ranges]) == SLOT_COUNT:
+                return {shard.shard: shard.ranges for shard in shards if shard.ranges}
+        raise Unavailable("some slots have no shard, by the newest directory that this node has")
+
+    def _feed_of(self, shard: ShardId) -> Feed:
+        if shard not in self._feeds:
+            ranges = self._places.directory.shards[shard].ranges
+            self._feeds[shard] = Feed(shard, ranges, self._clock, self.histories, self.exchange, self._wake)
+            self.exchange.want_commits(shard)
+        return self._feeds[shard]
+
+    def _ask_revision(self, feed: Feed) -> None:
+        if feed.confirming or not feed.unconfirmed:
+            return
+        cursors = list(feed.unconfirmed)
+        feed.unconfirmed, feed.confirming = {}, True
+        deadline_ns = self._clock.monotonic_ns() + self._patience_ns
+        request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=feed.shard)
+        self._submit([request], OneReply(lambda reply: self._begin(self._confirm(feed, cursors, reply))))
+
+    def _confirm(self, feed: Feed, cursors: list[Cursor], reply: Reply) -> Iterator[int]:
+        result = reply.result
+        for cursor in cursors:
+            watcher = cursor.watcher
+            if not isinstance(result, ScanResult):
+                self.end(watcher, Unavailable(f"shard {feed.shard} does not tell its revision: {result}"))
+            elif cursor.start_max > result.revision:
+                self.end(watcher, bad_position(f"lies ahead of shard {feed.shard}, which is at {result.revision}"))
+            elif not watcher.over:
+                feed.newest = max(feed.newest, result.revision)
+                if cursor.from_now:
+                    cursor.revision = result.revision
+                watcher.unconfirmed -= 1
+                if not watcher.unconfirmed:
+                    self._create(watcher)
+            yield WATCHER_COST
+        feed.confirming = False
+        self._ask_revision(feed)
+
+    def _create(self, watcher: Watcher) -> None:
+        for cursor in watcher.cursors:
+            self._join(cursor)
+        watcher.progress_due_ns = self._clock.monotonic_ns() + watcher.progress_ns
+        watcher.sink.created(watcher.position())
+
+    def _join(self, cursor: Cursor) -> None:
+        feed = self._feeds[cursor.shard]
+        feed.joining.append(cursor)
+        self._wake(feed)
+
+    # --- Turns and ticks ----------------------------------------------------------------------------------------------
+
+    def turn(self) -> None:
+        """Passes on what was applied, as far as one turn may."""
+        spent, budget = 0, COST_PER_TURN
+        while self.histories.grown:
+            shard, applied = self.histories.grown.popitem()
+            budget += applied * COST_PER_APPLIED
+            self.exchange.release(shard)
+            if shard in self._feeds:
+                self._enlist(self._feeds[shard])
+        if self._work:
+            self._budget.restart()
+        while self._work and spent < budget and not (spent and self._budget.spent()):
+            cost = next(self._work[0], None)
+            if cost is None:
+                self._work.popleft()
+            else:
+                spent += cost
+        if self._work:
+            self._work.rotate(-1)
+            self._agenda.wake()
+        self.histories.trim()
+
+    def tick(self) -> None:
+        """Sends progress marks, and ends the watchers that cannot be served."""
+        self.exchange.tick()
+        if self.watchers and not self._tending:
+            self._tending = True
+            self._begin(self._tend())
+
+    def _tend(self) -> Iterator[int]:
+        if self._places.removed:
+            removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
+            yield from self._end_all(list(self.watchers), removed)
+        listed = self._places.directory.namespaces
+        if listed.epoch != self._namespaces_epoch:
+            self._namespaces_epoch = listed.epoch
+            numbers = {namespace.number for namespace in listed.by_name.values()}
+            for watcher in [each for each in self.watchers if each.selection.namespace not in numbers]:
+                self.end(watcher, NamespaceNotFound("the namespace was dropped, with all its keys"))
+                yield WATCHER_COST
+        for feed in list(self._feeds.values()):
+            moved = self._has_moved(feed)
+            if moved or not feed.tick(self._clock.monotonic_ns()):
+                for watcher in list(feed.watchers):
+                    self.end(watcher, _moved(feed.shard) if moved else _silent(feed.shard))
+                    yield WATCHER_COST
+        now_ns = self._clock.monotonic_ns()
+        for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
+            if watcher.paused and now_ns - watcher.paused_ns > PAUSE_NS_MAX:
+                self.too_slow += 1
+                self.end(watcher, Overloaded("the watcher does not read its events: resume from its position"))
+                yield WATCHER_COST
+            elif watcher.progress_ns and 0 < watcher.progress_due_ns <= now_ns and not watcher.over:
+                watcher.progress_due_ns = now_ns + watcher.progress_ns
+                if watcher.sink.has_room():
+                    watcher.sink.progressed(watcher.position())
+                    yield WATCHER_COST
+        self._tending = False
+
+    def _has_moved(self, feed: Feed) -> bool:
+        listed = self._places.directory.shards.get(feed.shard)
+        return listed is None or listed.ranges != feed.ranges
+
+    def _enlist(self, feed: Feed) -> None:
+        if not feed.working:
+            feed.working = True
+            self._work.append(feed.work(self.end))
+
+    def _wake(self, feed: Feed) -> None:
+        self._enlist(feed)
+        self._agenda.wake()
+
+    def _begin(self, work: Iterator[int]) -> None:
+        self._work.append(work)
+        self._agenda.wake()
+
+
+def _moved(shard: ShardId) -> Unavailable:
+    return Unavailable(f"shard {shard} has other slots now: resume from the position", metadata={"shard": str(shard)})
+
+
+def _silent(shard: ShardId) -> Unavailable:
+    return Unavailable(
+        f"this node has heard no leader of shard {shard} for an election timeout: resume from the position, on any node",
+        metadata={"shard": str(shard)},
+    )

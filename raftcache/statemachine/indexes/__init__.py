@@ -1,0 +1,1 @@
+"""The in-memory and stored indexes over a shard's keys."""

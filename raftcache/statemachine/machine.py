@@ -1,0 +1,859 @@
+"""The state machine of one shard: a log in, results and records out, the same on every replica.
+
+`apply` takes the entries of the log one by one, in order. A command is first evaluated against the state, and written
+only when nothing can refuse it any more; a command that is refused changes nothing, and its `Failure` is its result,
+equal on every replica. Around that stand the shard's revision, its clock, the slots it owns, its sessions, and the
+state hash, all of them functions of the log.
+
+A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two commands, or
+while the keys of a lease are removed, and `resume` goes on. Where it pauses changes no result.
+Meanwhile the machine may be read, and shows the commands so far; it cannot be flushed.
+
+Rules of this file:
+- deterministic: no clock, no randomness, no order but that of the log and of keys. Failure messages may quote state,
+  and never what differs between nodes, such as settings;
+- three kinds of trouble, apart. A *command* that cannot be: a `Failure`, and the log goes on. *Bytes* that cannot be, in
+  the log or in the records: `Corruption` or `UnsupportedVersion`, and this replica stops, because skipping an entry
+  that others apply is how replicas part silently. A *bug*: whatever it raises goes through. After either of the latter
+  two the records may hold half an entry, the machine refuses to go on, and its owner discards both;
+- what is written waits in a memtable (`memtable.py`). The stored records are a state of the shard only after a flush, at
+  `flushed`; in between they are a mixture, which only this process may use.
+
+The entry that no release can decode is thus a poison pill, and stops every replica of the shard. It cannot come from a
+client: entries are encoded by the leader from checked operations. It means a bug, or a release that broke the rule of
+`codec.py` that new tags need a new version; stopping keeps the data as they were until a release that can read it.
+
+Invariants, checked by `verify`: record counts and hashes per slot are those of the records; `applied_index` rises by 1
+with each entry; `revision` rises by 1 with each command that changed a key; `clock_ms` never falls.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from xxhash import xxh3_64_digest, xxh32_intdigest
+
+from raftcache.errors import (
+    Corruption,
+    Fenced,
+    InvalidRequest,
+    LeaseExpired,
+    PreconditionFailed,
+    Unavailable,
+    WrongShard,
+)
+from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
+from raftcache.statemachine.indexes.expiry import ExpiryIndex
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    FIRST_NAMED,
+    TABLE_DATA,
+    data_prefix,
+    decode_record,
+    table_end,
+)
+from raftcache.statemachine.model.limits import (
+    CEILINGS,
+    KEY_BYTES_CEILING,
+    KvLimits,
+    all_fit,
+    check_ranges,
+    shown,
+)
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.restore_revisions import session_number_min
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
+from raftcache.statemachine.operations import (
+    SYSTEM_NAMESPACE,
+    Census,
+    CloseSession,
+    Command,
+    Commit,
+    DeleteMany,
+    Failure,
+    Get,
+    GetResult,
+    KeyOperation,
+    KeyUpkeep,
+    LeaseOperation,
+    OpenSession,
+    Operation,
+    PickKey,
+    Put,
+    PutMany,
+    PutManyResult,
+    Restore,
+    Result,
+    Scan,
+    SessionResult,
+    SetNamespaces,
+    SetOwnership,
+    Transaction,
+    WriteResult,
+    value_bytes,
+)
+from raftcache.statemachine.scan import scan
+from raftcache.statemachine.tables.changes import Changes, Subscriber
+from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
+from raftcache.statemachine.tables.meta import (
+    STATE_KEY,
+    Inventory,
+    Ownership,
+    SessionLimits,
+    State,
+    StoredConfiguration,
+    count_usage,
+)
+from raftcache.statemachine.tables.namespaces import Namespaces
+from raftcache.statemachine.tables.sessions import Session, Sessions, SessionStamp
+from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.write_set import Evaluation
+
+FINGERPRINTS_AT_ONCE = 4096
+"""A state with fewer keys is covered before it serves anything."""
+STORE_RECORDS = 24
+STORE_BYTES = 256 << 10
+"""Of one `store_some`: small records take 2 us each, and 10 where each is alone on its page; large ones 1 us per KiB."""
+STORE_PAGES = 6
+STORE_SESSIONS = 16
+"""The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
+PUTS_AT_ONCE: Final = 64
+"""The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
+COMMAND_STEP_BYTES: Final = 4 << 20
+"""A command that can be interrupted, which is the end of leases, does at least so much work before each pause."""
+
+
+@dataclass(slots=True, frozen=True)
+class Flushed:
+    """Which state the stored records are."""
+
+    index: Index
+    term: Term
+    configuration: bytes
+
+
+class Machine:
+    """One shard's state machine over its records."""
+
+    def __init__(self, records: Records, limits: KvLimits) -> None:
+        """Take up the state that the records hold. `limits` bound what reads return; they decide no state.
+
+        Raises: `Corruption` where a record is damaged or missing, or parts do not belong together; `UnsupportedVersion`.
+        """
+        self._records = Memtable(records)
+        self._limits = limits
+        state = State.load(records)
+        if not state.complete:
+            raise Corruption(
+                f"the state at index {state.applied_index} was flushed without its hashes and sessions: it served a "
+                f"running process only; discard it, and rebuild from checkpoint and log"
+            )
+        self.applied_index = state.applied_index
+        self.applied_term = state.applied_term
+        inventory = Inventory.load(records)
+        self.time_of_day_ms = inventory.time_of_day_ms
+        """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970. It is 0 until an
+        entry has stated it."""
+        ownership = Ownership.load(records)
+        self.shard = ownership.shard
+        self.epoch = ownership.epoch
+        self.ranges = ownership.ranges
+        self._configuration = StoredConfiguration.load(records)
+        self._configuration_touched = False
+        self._ownership_touched = False
+        self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage)
+        self._keys.clock_ms = state.clock_ms
+        self._term = state.applied_term
+        """Of the entry that is being applied."""
+        self.flushed: Flushed | None = self._position()
+        """What the stored records are, if they are one state."""
+        self._flushing: tuple[Flushed, State] | None = None
+        """What they will be when all that is frozen is stored, and what is to be stored last."""
+        self._subscribers: list[Subscriber] = []
+        self._sessions = Sessions.load(records, self.shard, state.session_number)
+        self._halted = False
+        """Set during a step of apply; still set after one that raised."""
+        self._steps: Iterator[None] | None = None
+        """What is left to do of an entry that has paused."""
+        self.pauses = 0
+        """How often that entry has paused; 0 between entries. Together with `applied_index` it tells what a read has seen."""
+        self._results: list[Result] = []
+        """The results of the current step."""
+        self._pause_at = NO_PAUSE
+        """The value of `KeyTable.work_bytes` at which the current step ends."""
+        self._keys.own(self.ranges)
+        found = (self.record_count, self.state_hash, len(self._sessions), self._sessions.flushed_hash())
+        stored = (state.record_count, state.state_hash, state.session_count, state.session_hash)
+        if found != stored:
+            raise Corruption(
+                f"the state at index {state.applied_index} does not add up: records, hash, sessions and their hash are "
+                f"{found}, and {stored} were stored; this replica rebuilds from checkpoint and log, or from its peers"
+            )
+        self.extend_fingerprints()
+
+    @staticmethod
+    def create(
+        records: Records,
+        *,
+        shard: ShardId,
+        ranges: tuple[tuple[Slot, Slot], ...],
+        epoch: int,
+        index: Index,
+        term: Term,
+        configuration: bytes,
+        limits: KvLimits | None = None,
+        revision: Revision = Revision(0),
+        clock_ms: int = 0,
+    ) -> None:
+        """Write the first state of a shard: the same records for the same arguments, on every first member.
+
+        `limits` gives the limits of sessions, for good, and therefore must be the same on all members: leave it out, or
+        take it from what they have in common. Key records that are there already (of a restored backup) are counted
+        in; `revision` is then raised to the newest of theirs.
+        Raises: `InvalidRequest` for bad ranges, `Corruption` for a damaged record.
+        """
+        check_ranges(ranges)
+        hashes = StateHash()
+        for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+            entry = decode_record(record_key, record)
+            hashes.touch(slot_of(entry.key)).add(record)
+            revision = max(revision, entry.mod_revision)
+        hashes.flush(records)
+        SessionLimits.of(limits or KvLimits()).store(records)
+        Ownership(shard, epoch, ranges).store(records)
+        StoredConfiguration(index, term, configuration).store(records)
+        Inventory(0, count_usage(records)).store(records)
+        State(
+            complete=True,
+            applied_index=index,
+            applied_term=term,
+            revision=revision,
+            clock_ms=clock_ms,
+            record_count=hashes.record_count(),
+            state_hash=hashes.total(),
+            session_number=0,
+            session_count=0,
+            session_hash=0,
+        ).store(records)
+
+    # --- What it is ---
+
+    @property
+    def revision(self) -> Revision:
+        """Rises by 1 with each command that changes a key."""
+        return self._keys.revision
+
+    @property
+    def clock_ms(self) -> int:
+        """Shard time, as of the last entry."""
+        return self._keys.clock_ms
+
+    @property
+    def expiring(self) -> int:
+        """Keys with a TTL."""
+        return self._keys.expiring
+
+    @property
+    def expiries(self) -> ExpiryIndex:
+        """The same keys, soonest first."""
+        return self._keys.expiries
+
+    @property
+    def namespaces(self) -> Namespaces:
+        """Their settings, what they hold, and their statistics."""
+        return self._keys.namespaces
+
+    @property
+    def table(self) -> KeyTable:
+        """The keys, for whoever chooses victims. Only entries may write them."""
+        return self._keys
+
+    @property
+    def record_count(self) -> int:
+        """Keys in the shard, of all namespaces."""
+        return self._keys.hashes.record_count()
+
+    def keys_in(self, namespace: int) -> int:
+        """The same of one namespace."""
+        used = self._keys.usage.get(namespace)
+        return 0 if used is None else used.keys
+
+    @property
+    def state_hash(self) -> int:
+        """The state hash, 128 bits. Sums over the slots that hold records: for comparisons, not for every entry."""
+        return self._keys.hashes.total()
+
+    @property
+    def session_count(self) -> int:
+        """Open sessions."""
+        return len(self._sessions)
+
+    def table_hashes(self) -> bytes:
+        """What the state hash does not cover, 8 bytes each: sessions (a sample), namespaces, and slots and members.
+
+        Replicas of different releases compare these, so a change needs a feature level.
+        """
+        tables = (
+            self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
+            self.namespaces.allotment.encode() + Inventory(self.time_of_day_ms, self._keys.usage).encode(),
+            self.epoch.to_bytes(8, "big") + self._keys.owned + self.configuration,
+        )
+        return b"".join([xxh3_64_digest(table) for table in tables])
+
+    def sessions_to_close(self, *, opening: int) -> list[int]:
+        """For a leader: see `Sessions.to_close`."""
+        return self._sessions.to_close(opening=opening)
+
+    @property
+    def configuration(self) -> bytes:
+        """The newest applied configuration of the group, as its log entry had it."""
+        return self._configuration.data
+
+    @property
+    def configuration_index(self) -> Index:
+        """The log index of `configuration`."""
+        return self._configuration.index
+
+    # --- Apply ---
+
+    def apply(self, index: Index, term: Term, data: bytes, work_bytes_max: int = NO_PAUSE) -> list[Result]:
+        """Apply one entry of commands. Returns one result per command, in order; the puts of a `PutRun` may have one
+        `PutManyResult` together. The result of a command that is refused is a `Failure`.
+
+        It pauses once it has done `work_bytes_max` (see `KeyTable.work_bytes`), and then returns the results so far. `mid_entry` says
+        whether `resume` must be called.
+
+        Raises: `Corruption` (bytes that cannot be, in `data` or in a record that was read) and `UnsupportedVersion`:
+        stop the replica, discard the records' uncommitted writes, and never answer the entry.
+        """
+        self._begin(index, term)
+        try:
+            proposed_ms, commands = decode_batch(data)
+        except MalformedBytes as error:
+            raise Corruption(
+                f"the entry at index {index}, term {term} of shard {self.shard} cannot be decoded: {error}; this "
+                f"replica stops. If its peers stop at the same entry, it is a defect of this release: do not remove "
+                f"data, and report it"
+            ) from error
+        # The log orders time: a leader whose clock is behind does not turn it back.
+        keys = self._keys
+        passed_ms = max(0, proposed_ms - keys.clock_ms)
+        keys.clock_ms += passed_ms
+        keys.time_of_day_ms, latest_ms = time_of_day_of(data)
+        if latest_ms or self.time_of_day_ms:
+            self.time_of_day_ms = latest_ms or self.time_of_day_ms + passed_ms
+        self._steps = self._apply_commands(commands, index, 0, self._results)
+        return self._step(work_bytes_max)
+
+    @property
+    def mid_entry(self) -> bool:
+        """Whether `apply` has paused inside the entry after `applied_index`, so that `resume` must be called."""
+        return self._steps is not None
+
+    def resume(self, work_bytes_max: int) -> list[Result]:
+        """Continues to apply the entry in which `apply` has paused, and returns the results of the commands that this
+        call completes.
+
+        It pauses again after `work_bytes_max`. Raises: `Corruption` or `UnsupportedVersion`, after which the replica
+        must stop.
+        """
+        assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
+        self._halted = True
+        self._keys.ahead_ms = 0
+        return self._step(work_bytes_max)
+
+    def _step(self, work_bytes_max: int) -> list[Result]:
+        assert self._steps is not None, f"no entry after {self.applied_index} has begun"
+        self._pause_at = self._keys.work_bytes + work_bytes_max
+        index = Index(self.applied_index + 1)
+        for _ in self._steps:
+            self.pauses += 1
+            if self._keys.rest is not None:
+                # The changes of one revision are reported together, and no result leaves before its changes.
+                self._halted = False
+                return []
+            self._end_step(index)
+            break
+        else:
+            self._steps, self.pauses = None, 0
+            self._end(index, self._term)
+        results = self._results.copy()
+        self._results.clear()
+        return results
+
+    def _apply_commands(
+        self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Applies `commands` of the log entry `index`, and appends their results to `results`. `position` is the first
+        command's place in the entry.
+
+        It yields whenever the work limit is reached, but never after the last command has ended.
+        """
+        keys = self._keys
+        for command in commands:
+            if keys.work_bytes >= self._pause_at:
+                yield
+            keys.work_bytes += RECORD_WORK_BYTES
+            if isinstance(command, PutRun):
+                yield from self._apply_run(command, index, position, results)
+                position += len(command.keys)
+                continue
+            operation, stamp = command.operation, command.stamp
+            if stamp is not None:
+                results.append(self._execute_once(command, stamp, index, position))
+            elif type(operation) is PutMany:
+                yield from self._apply_puts(operation, results)
+            else:
+                results.append(self._execute(command, index, position))
+            if keys.rest is not None:
+                yield from self._finish_command(keys.rest)
+                if type(result := results[-1]) is WriteResult:
+                    result.revision = keys.revision  # Each lease that expires takes a revision.
+            position += 1
+
+    def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
+        """Removes the keys of the leases that a command has ended, by running the generator `rest`. It yields whenever
+        the current step of apply has done enough work.
+        """
+        keys = self._keys
+        begun_bytes = keys.work_bytes
+        for _ in rest:
+            if keys.work_bytes >= max(self._pause_at, begun_bytes + COMMAND_STEP_BYTES):
+                yield
+                begun_bytes = keys.work_bytes
+        keys.rest = None
+
+    def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
+        """Executes a command of a session, or returns the result that its first attempt had."""
+        admitted = self._sessions.admit(stamp, index, position)
+        if not isinstance(admitted, Session):
+            self._keys.work_bytes += value_bytes(admitted)
+            return admitted
+        result = self._execute(command, index, position)
+        if _is_final(command.operation, result):
+            self._sessions.keep(admitted, stamp.sequence, result)
+        return result
+
+    def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
+        """Applies each put of a `PutMany` as if it were sent alone, and appends their one result to `results`.
+
+        It yields whenever the work limit is reached.
+        """
+        table, keys, values, namespace = self._keys, puts.keys, puts.values, puts.namespace
+        try:
+            puts.check(CEILINGS, internal=True)
+        except InvalidRequest as refusal:
+            results.append(Failure(refusal.reason, refusal.message))
+            return
+        slots, owned = [slot_of(key) for key in keys], table.owned
+        refused: list[int] = []
+        failure = absence = self.namespaces.absence(namespace)
+        for lo in range(0, len(keys), PUTS_AT_ONCE):
+            hi = min(lo + PUTS_AT_ONCE, len(keys))
+            if table.takes_all(keys[lo:hi], values[lo:hi], namespace) and all(owned[slot] for slot in slots[lo:hi]):
+                yield from self._put_all(puts, slots, lo, hi)
+                continue
+            for at in range(lo, hi):
+                if at and table.work_bytes >= self._pause_at:
+                    yield
+                over_quota = absence or table.over_quota({keys[at]: values[at]}, namespace)
+                if over_quota is None and owned[slots[at]]:
+                    yield from self._put_all(puts, slots, at, at + 1)
+                else:
+                    refused.append(at)
+                    failure = failure or over_quota
+        # A result has one reason. `WrongShard` is right for all: each put is sent again, and learns its own.
+        if not all(owned[slots[at]] for at in refused):
+            failure = None
+        results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
+
+    def _put_all(self, puts: PutMany | PutRun, slots: list[Slot], lo: int, hi: int) -> Iterator[None]:
+        """Writes the puts at the positions `[lo, hi)`, which nothing can refuse, and yields whenever the work limit is reached.
+
+        A small put may replace a large value, which has to be read and verified. So any put may be the last of a step.
+        """
+        table = self._keys
+        while lo < hi:
+            if lo and table.work_bytes >= self._pause_at:
+                yield
+            end = min(lo + PUTS_AT_ONCE, hi)
+            lo += table.put(
+                puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self._pause_at
+            )
+            if table.rest is not None:
+                yield from self._finish_command(table.rest)
+
+    def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
+        """Applies a `PutRun` (consecutive puts of one session), and yields whenever the work limit is reached.
+
+        The results are appended only after the last pause, because they may all belong to one request.
+        """
+        table, keys, count = self._keys, run.keys, len(run.keys)
+        slots = [slot_of(key) for key in keys]
+        session = self._admit_run(run, slots, index, position)
+        if session is None:
+            singles: list[Result] = []
+            yield from self._apply_commands(run.commands(), index, position, singles)
+            results.extend(singles)
+            return
+        revision = table.revision
+        yield from self._put_all(run, slots, 0, count)
+        self._sessions.keep_run(session, run.stamp.sequence, revision, count)
+        results.append(PutManyResult(table.revision, count))
+
+    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> Session | None:
+        """Checks whether the puts of `run`, which are consecutive writes of one session, can be applied in bulk with
+        the same effect as one by one.
+
+        If so, it admits their sequence numbers in the session and returns the session. It returns None and changes
+        nothing if any put might be refused or is a retry.
+        """
+        owned = self._keys.owned
+        if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
+            return None
+        if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
+            return None
+        if not self._keys.takes_all(run.keys, run.values, run.namespace):
+            return None
+        return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
+
+    def apply_empty(self, index: Index, term: Term) -> None:
+        """Apply an entry without commands."""
+        self._begin(index, term)
+        self._end(index, term)
+
+    def apply_configuration(self, index: Index, term: Term, data: bytes) -> None:
+        """Apply a configuration entry: remember it for checkpoints."""
+        self._begin(index, term)
+        self._configuration = StoredConfiguration(index, term, data)
+        self._configuration_touched = True
+        self._end(index, term)
+
+    @property
+    def changed_locks(self) -> dict[bytes, None]:
+        """Names of the locks whose queues have changed since the owner last cleared this."""
+        return self._keys.changed_locks
+
+    def subscribe(self, subscriber: Subscriber) -> None:
+        """Registers `subscriber`, which is called with the changed keys after each later step of apply. `changes.py`
+        states the guarantees.
+        """
+        self._subscribers.append(subscriber)
+        if self._keys.changes is None:
+            self._keys.changes = Changes()
+
+    # --- Storing ---
+
+    @property
+    def unstored_bytes(self) -> int:
+        """Memory that recent records take, roughly."""
+        return self._records.bytes
+
+    @property
+    def unstored_removals(self) -> int:
+        """Keys that were removed since the last freeze. Scans pass over each of them."""
+        return self._records.removed
+
+    @property
+    def removed_together(self) -> int:
+        """The most of them that lie among a few dozen neighbouring keys."""
+        return self._keys.fingerprints.removed_together
+
+    @property
+    def storing(self) -> bool:
+        """Whether `store_some` has something to do."""
+        return bool(self._records.frozen) or self._flushing is not None
+
+    def begin_storing(self) -> None:
+        """From here on `store_some` stores what was written so far. What was to be stored before must be stored."""
+        assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
+        self._mix()
+        self._keys.hashes.withdraw(self._records.stored)
+        self._records.freeze()
+
+    def begin_flush(self) -> None:
+        """The same with hashes, sessions and all else that belongs to the state: when it is stored, `flushed` is the present
+        position."""
+        assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
+        assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
+        assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
+        self._mix()
+        records = self._records
+        if self._configuration_touched:
+            self._configuration.store(records)
+            self._configuration_touched = False
+        if self._ownership_touched:
+            Ownership(self.shard, self.epoch, self.ranges).store(records)
+            self._ownership_touched = False
+        Inventory(self.time_of_day_ms, self._keys.usage).store(records)
+        self.namespaces.store(records)
+        records.freeze()
+        self._keys.hashes.begin_flush()
+        self._sessions.begin_flush(records.stored)
+        state = State(
+            complete=True,
+            applied_index=self.applied_index,
+            applied_term=self.applied_term,
+            revision=self._keys.revision,
+            clock_ms=self.clock_ms,
+            record_count=self.record_count,
+            state_hash=self.state_hash,
+            session_number=self._sessions.last_number,
+            session_count=len(self._sessions),
+            session_hash=0,
+        )
+        self._flushing = self._position(), state
+
+    def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
+        """Stores the next records, for about half a millisecond. The owner commits them. Returns what they took in memory."""
+        records = self._records
+        if records.frozen:
+            return records.write_back(records_max, bytes_max)
+        if self._flushing is not None:
+            stored = records.stored
+            if self._keys.hashes.flush_some(stored, STORE_PAGES) and self._sessions.flush_some(STORE_SESSIONS):
+                self.flushed, state = self._flushing
+                self._flushing = None
+                state.session_hash = self._sessions.flushed_hash()
+                state.store(stored)
+        return 0
+
+    def flush(self) -> None:
+        """Makes the stored records the present state, in one go. The owner commits them right after."""
+        while self.storing:
+            self.store_some()
+        self.begin_flush()
+        while self.storing:
+            self.store_some()
+
+    def _mix(self) -> None:
+        """The stored records are about to become a mixture. Without this record nobody takes them for a state."""
+        self._records.stored.delete(STATE_KEY)
+        self._keys.fingerprints.forget_removals()
+        self.flushed = None
+
+    def _position(self) -> Flushed:
+        return Flushed(self.applied_index, self.applied_term, self._configuration.data)
+
+    # --- Misses ---
+
+    @property
+    def checks_all_misses(self) -> bool:
+        """Whether `extend_fingerprints` is done. Until then, misses of keys that it has not reached are not checked."""
+        return self._keys.fingerprints.complete
+
+    def extend_fingerprints(self) -> None:
+        """Take the fingerprints of the next `FINGERPRINTS_AT_ONCE` keys, to check misses with. Takes about a millisecond.
+
+        Raises: `Corruption` where the records have lost keys since they were loaded.
+        """
+        assert not self._halted, f"fingerprints after an entry past {self.applied_index} was half applied"
+        self._keys.fingerprints.extend(FINGERPRINTS_AT_ONCE)
+        if self._keys.fingerprints.complete and len(self._keys.fingerprints) != self.record_count:
+            raise Corruption(
+                f"the live state holds {len(self._keys.fingerprints)} keys, and {self.record_count} were written; this replica "
+                "rebuilds from checkpoint and log, or from its peers"
+            )
+
+    # --- Read ---
+
+    @property
+    def hid_early(self) -> bool:
+        """Whether the last `read` missed a key that is expired by its `now_ms`, and not yet by the log."""
+        return self._keys.hid_early
+
+    def read(self, operation: Operation, slot: Slot, now_ms: int = 0) -> Result:
+        """Answer a read from the state as applied; the caller has made sure that it is fresh enough. Keys that expire by the shard time
+        `now_ms` are missed.
+
+        A scan concerns the shard (`slot` -1), or is refused where the shard does not own `slot`; its limits are cut to
+        those of this node. Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        assert not self._halted, f"read after an entry past {self.applied_index} was half applied"
+        self._keys.ahead_ms, self._keys.hid_early = max(0, now_ms - self._keys.clock_ms), False
+        if isinstance(operation, KeyOperation):
+            key, namespace = operation.key, operation.namespace
+            if namespace != SYSTEM_NAMESPACE:
+                if slot_of(key) != slot:
+                    return _misrouted(key, slot)
+                if not self._keys.owned[slot]:
+                    return self._wrong_shard(slot)
+            if not 0 < len(key) <= KEY_BYTES_CEILING or SYSTEM_NAMESPACE < namespace < FIRST_NAMED:
+                return self._refusal(operation)
+            if absence := self._keys.namespaces.absence(namespace):
+                return absence
+            if type(operation) is Get:
+                entry = self._keys.get(key, namespace)
+                if self._keys.rankings and entry is not None:
+                    self._keys.count_use(entry, namespace, in_log=False)
+                return GetResult(self._keys.revision, entry)
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            result = operation.evaluate(Evaluation(self._keys, namespace))
+            result.revision = self._keys.revision
+            return result
+        if isinstance(operation, (PickKey, Census)):
+            return self.namespaces.absence(operation.namespace) or operation.read(self._keys)
+        if isinstance(operation, LeaseOperation):
+            assert not operation.writes(), f"{type(operation).__name__} is not a read"
+            return self._execute(Command(operation, slot), self.applied_index, 0)
+        assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
+        if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
+            return self._wrong_shard(slot)
+        if (
+            max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING
+            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED
+        ):
+            return self._refusal(operation)
+        return self.namespaces.absence(operation.namespace) or scan(self._keys, operation, self._limits)
+
+    def first_keys(self, namespace: int, most: int) -> list[bytes]:
+        """For a leader: stored keys of a namespace, expired or not. Raises: `Corruption`."""
+        found = self._records.keys(data_prefix(namespace), data_prefix(namespace + 1), most)
+        return [record_key[DATA_PREFIX_BYTES:] for record_key in found]
+
+    # --- Entries ---
+
+    def _begin(self, index: Index, term: Term) -> None:
+        assert not self._halted, f"entry {index} after one past {self.applied_index} was half applied"
+        assert not self.mid_entry, f"entry {index} in the middle of the entry after {self.applied_index}"
+        assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
+        assert term >= self.applied_term, f"entry {index} of term {term} after one of term {self.applied_term}"
+        self._halted = True
+        self._term = term
+        self._keys.ahead_ms = 0
+
+    def _end(self, index: Index, term: Term) -> None:
+        self.applied_index = index
+        self.applied_term = term
+        self._end_step(index)
+
+    def _end_step(self, index: Index) -> None:
+        self._halted = False
+        changes = self._keys.changes
+        if changes is not None and changes.keys:
+            self._keys.changes = Changes()
+            for subscriber in self._subscribers:
+                subscriber(index, changes)
+
+    # --- Commands ---
+
+    def _execute(self, command: Command, index: Index, position: int) -> Result:
+        """Evaluate a command, then write. What it returns as a `Failure` has changed nothing."""
+        operation, keys = command.operation, self._keys
+        # Most writes of a cache are plain puts.
+        if type(operation) is Put and operation.is_plain():
+            key = operation.key
+            if slot_of(key) != command.slot:
+                # Accounted to the wrong slot, the record would fail every later verification.
+                return _misrouted(key, command.slot)
+            names, values = [key], [operation.value]
+            if keys.takes_all(names, values, operation.namespace):
+                if not keys.owned[command.slot]:
+                    return self._wrong_shard(command.slot)
+                keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
+                return WriteResult(keys.revision)
+        try:
+            slot = operation.check(CEILINGS, internal=True)
+            if slot != SHARD_WIDE:
+                if slot != command.slot:
+                    accesses = operation.accesses()
+                    return _misrouted(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
+                if not keys.owned[slot]:
+                    return self._wrong_shard(slot)
+            if isinstance(operation, (KeyOperation, Transaction, Commit)):
+                return self._evaluate(operation)
+            if isinstance(operation, LeaseOperation):
+                return operation.carry_out(keys)
+        except (InvalidRequest, LeaseExpired, Fenced) as refusal:
+            return Failure(refusal.reason, refusal.message)
+        match operation:
+            case PutMany():
+                # All its puts share one sequence number, so it cannot pause. Leaders propose a `PutRun` instead.
+                results: list[Result] = []
+                for _ in self._apply_puts(operation, results):
+                    pass
+                return results[0]
+            case DeleteMany():
+                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
+            case Restore():
+                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
+            case KeyUpkeep():
+                if operation.term == self._term:
+                    operation.carry_out(keys)
+                return WriteResult(keys.revision, operation.term == self._term)
+            case OpenSession():
+                session = self._sessions.open(index, position, session_number_min(keys.revision))
+                return SessionResult(keys.revision, session)
+            case CloseSession():
+                closed = self._sessions.close(operation.session)
+                return WriteResult(keys.revision, deleted=closed)
+            case SetNamespaces():
+                return WriteResult(keys.revision, operation.carry_out(keys.namespaces))
+            case SetOwnership():
+                return self._set_ownership(operation)
+            case _:
+                raise AssertionError(f"{type(operation).__name__} cannot be executed")
+
+    def _evaluate(self, operation: KeyOperation | Transaction | Commit) -> Result:
+        """Raises: `InvalidRequest`, before anything is written."""
+        if absence := self.namespaces.absence(operation.namespace):
+            return absence
+        state = Evaluation(self._keys, operation.namespace)
+        result = operation.evaluate(state)
+        if refusal := self._keys.over_quota(state.writes, operation.namespace):
+            return refusal
+        result.revision = state.revision_after
+        state.commit()
+        if type(operation) is Transaction:
+            # It may return one value many times, and each copy has to be encoded.
+            self._keys.work_bytes += value_bytes(result)
+        return result
+
+    def _set_ownership(self, operation: SetOwnership) -> Result:
+        if operation.epoch == self.epoch and operation.ranges == self.ranges:
+            return WriteResult(self._keys.revision)
+        if operation.epoch <= self.epoch:
+            return Failure(
+                PreconditionFailed.reason,
+                f"shard {self.shard} has its slots as of epoch {self.epoch}; epoch {operation.epoch} is no newer",
+            )
+        self.epoch = operation.epoch
+        self.ranges = operation.ranges
+        self._ownership_touched = True
+        self._keys.own(self.ranges)
+        return WriteResult(self._keys.revision)
+
+    # --- Refusals ---
+
+    def _wrong_shard(self, slot: Slot) -> Failure:
+        return Failure(
+            WrongShard.reason,
+            f"shard {self.shard} does not own slot {slot} as of epoch {self.epoch}; nothing was changed",
+        )
+
+    def _refusal(self, operation: Operation) -> Failure:
+        try:
+            operation.check(CEILINGS, internal=True)
+        except InvalidRequest as refusal:
+            return Failure(refusal.reason, refusal.message)
+        raise AssertionError(f"{type(operation).__name__} was refused, and the check finds nothing")
+
+
+def _is_final(operation: Operation, result: Result) -> bool:
+    """Whether a session keeps the result. Otherwise the sequence number stays free for another attempt."""
+    if type(result) is Failure:
+        return result.reason not in (WrongShard.reason, Unavailable.reason)
+    return not (isinstance(operation, Commit) and type(result) is WriteResult and not result.succeeded)
+
+
+_KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
+
+
+def _misrouted(key: bytes, claimed: Slot) -> Failure:
+    return Failure(
+        InvalidRequest.reason,
+        f"the key {shown(key)} lies in slot {slot_of(key)}, and was sent as of slot {claimed}: a defect of the sender",
+    )

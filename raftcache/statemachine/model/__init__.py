@@ -1,0 +1,1 @@
+"""The values and byte layouts of the state machine."""

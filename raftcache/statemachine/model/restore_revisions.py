@@ -1,0 +1,42 @@
+"""Where the revisions of a restored cluster begin: above all that the old cluster can have reached.
+
+The old cluster went on after its backup, and nobody knows how far. Clients still hold its revisions, fencing tokens, lease ids and
+session ids. A fixed distance is not enough, because a backup may be restored twice. So revisions begin by the time of day, at a pace
+that no shard keeps up.
+"""
+
+from typing import Final
+
+from raftcache.errors import PreconditionFailed
+from raftcache.statemachine.model.limits import INTEGER_MAX
+from raftcache.statemachine.model.slots import SLOT_COUNT
+
+REVISIONS_PER_MS: Final = 250
+"""250,000 writes a second, to one shard and without a pause. Revisions last until the 2090s."""
+COUNTED_FROM_MS: Final = 1_767_225_600_000
+"""2026-01-01, before the first release."""
+RESTORED_MIN: Final = 1 << 44
+RESTORED_MAX: Final = INTEGER_MAX // SLOT_COUNT - RESTORED_MIN
+"""A lease id is a revision and a slot."""
+LOADING_REVISIONS: Final = 1 << 24
+"""For the restore itself, which takes one for each batch of keys."""
+
+
+def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
+    """For a backup whose highest revision was `saved` at the time of day `saved_ms`. Raises: `PreconditionFailed`."""
+    by_clock = RESTORED_MIN + REVISIONS_PER_MS * max(0, now_ms - COUNTED_FROM_MS)
+    by_backup = saved + LOADING_REVISIONS + REVISIONS_PER_MS * max(0, now_ms - saved_ms)
+    if max(by_clock, by_backup) > RESTORED_MAX:
+        raise PreconditionFailed(f"this node's clock says {now_ms} ms since 1970, which leaves no revisions: set it")
+    return max(by_clock, by_backup)
+
+
+def session_number_min(revision: int) -> int:
+    """Returns the lowest session number that a shard may give out at this revision. It has at most 47 bits, and is 0 in
+    a cluster that was never restored.
+
+    A restored shard must not reuse the numbers of the old cluster's sessions. Its revisions begin at a number that
+    grows by 250 for each millisecond of the time of day, and this is a quarter of the revision. So it is above all old
+    numbers unless the old shard opened more than 62 sessions per millisecond.
+    """
+    return revision >> 2 if revision >= RESTORED_MIN else 0

@@ -1,0 +1,151 @@
+"""The operations of the data model, and their results. To add one: a file here, and a line in the list at the end of this one.
+
+operation.py      what each operation says of itself: limits, accesses, costs, effect, bytes
+conditions.py     comparisons, which writes and transactions may depend on
+...               the operations
+"""
+
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
+from raftcache.statemachine.model.results import (
+    Failure,
+    GetResult,
+    IncrementResult,
+    KeyEntry,
+    PutManyResult,
+    Result,
+    ScanResult,
+    SessionResult,
+    TransactionResult,
+    WriteResult,
+    result_bytes,
+    value_bytes,
+)
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
+from raftcache.statemachine.operations.internal.eviction import Evict
+from raftcache.statemachine.operations.internal.expiry import Expire, KeyUpkeep, Renew
+from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
+from raftcache.statemachine.operations.internal.restore import Restore
+from raftcache.statemachine.operations.internal.system import CloseSession, OpenSession, SetOwnership
+from raftcache.statemachine.operations.keys.append import Append
+from raftcache.statemachine.operations.keys.compare_and_swap import CompareAndSwap
+from raftcache.statemachine.operations.keys.delete import Delete
+from raftcache.statemachine.operations.keys.get import Get
+from raftcache.statemachine.operations.keys.increment import Increment
+from raftcache.statemachine.operations.keys.put import Put, PutMany
+from raftcache.statemachine.operations.keys.ttl import TimeToLive, Touch
+from raftcache.statemachine.operations.lease import (
+    GetLease,
+    GrantLease,
+    KeepAlive,
+    LeaseOperation,
+    Lock,
+    ObserveLock,
+    RevokeLease,
+)
+from raftcache.statemachine.operations.operation import Access, Command, KeyOperation, Operation, list_operations
+from raftcache.statemachine.operations.optimistic_commit import Commit, Removal
+from raftcache.statemachine.operations.ranges.delete_many import DeleteMany, PickKey
+from raftcache.statemachine.operations.ranges.keyspace import Census, CountKeys, ListKeys
+from raftcache.statemachine.operations.ranges.scan import Scan
+from raftcache.statemachine.operations.transaction import Transaction
+from raftcache.statemachine.tables.sessions import SessionStamp
+
+__all__ = [
+    "DEFAULT_NAMESPACE",
+    "SYSTEM_NAMESPACE",
+    "Access",
+    "Append",
+    "Census",
+    "CloseSession",
+    "Command",
+    "Commit",
+    "CompareAndSwap",
+    "Comparison",
+    "Condition",
+    "ConditionKind",
+    "CountKeys",
+    "Delete",
+    "DeleteMany",
+    "Evict",
+    "Expire",
+    "Failure",
+    "Get",
+    "GetLease",
+    "GetResult",
+    "GrantLease",
+    "Increment",
+    "IncrementResult",
+    "KeepAlive",
+    "KeyEntry",
+    "KeyOperation",
+    "KeyUpkeep",
+    "LeaseOperation",
+    "ListKeys",
+    "Lock",
+    "ObserveLock",
+    "OpenSession",
+    "Operation",
+    "PickKey",
+    "Purge",
+    "Put",
+    "PutMany",
+    "PutManyResult",
+    "Removal",
+    "Renew",
+    "Restore",
+    "Result",
+    "RevokeLease",
+    "Scan",
+    "ScanResult",
+    "SessionResult",
+    "SessionStamp",
+    "SetNamespaces",
+    "SetOwnership",
+    "TimeToLive",
+    "Touch",
+    "Transaction",
+    "TransactionResult",
+    "TtlKind",
+    "WriteResult",
+    "result_bytes",
+    "value_bytes",
+]
+
+# By the number that stands for each in logs and between nodes. A number is never reused.
+list_operations(
+    {
+        1: Put,
+        2: Delete,
+        3: CompareAndSwap,
+        4: Increment,
+        5: Transaction,
+        6: OpenSession,
+        7: CloseSession,
+        8: SetOwnership,
+        9: PutMany,
+        10: Touch,
+        11: Append,
+        12: Expire,
+        13: Renew,
+        16: Get,
+        17: Scan,
+        18: TimeToLive,
+        25: GrantLease,
+        26: KeepAlive,
+        27: RevokeLease,
+        28: GetLease,
+        29: Lock,
+        30: ObserveLock,
+        35: SetNamespaces,
+        36: Purge,
+        40: Evict,
+        45: DeleteMany,
+        46: PickKey,
+        59: Restore,
+        65: Commit,
+        66: CountKeys,
+        67: ListKeys,
+        68: Removal,
+    }
+)

@@ -1,0 +1,150 @@
+"""The bytes of one operation: a head, the fields that its flags announce, then a body of its own, its key and its value.
+
+    tag u8 | flags u8 | slot i16 | key bytes u16 | value bytes u32
+    [stamp: session u64, sequence u64, first unacked u64]         flag STAMPED, commands only
+    [namespace u32, ttl u64, lease u64]                           flag EXTENDED, where one of them is not 0
+    [conditions: count u16, each kind u8 ...]                     flag CONDITIONED
+    body of the tag | key | value
+
+Rules of this file:
+- an operation writes itself with a `FieldWriter` and is made again from a `FieldReader`; only this file knows the layout;
+- decoding is canonical: an operation says first which fields it may have (`FieldReader.allow`), and any other is refused;
+- lengths are not checked slice by slice. A slice past the end comes out short, the position still moves on, and the one
+  check at the end of all bytes sees that it is not where the data ends.
+
+All integers are big-endian.
+"""
+
+from collections.abc import Iterable
+from struct import Struct
+from typing import Any, Final
+
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import MalformedBytes
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.tables.sessions import SessionStamp
+
+HEAD = Struct(">BBhHI")
+STAMP = Struct(">QQQ")
+_EXTENSION: Final = Struct(">IQQ")
+_head, _head_from, HEAD_BYTES = HEAD.pack, HEAD.unpack_from, HEAD.size
+
+STAMPED: Final = 0x80
+EXTENDED: Final = 0x40
+CONDITIONED: Final = 0x20
+"""The flags below are each operation's own."""
+
+# These have no flag in the bytes; they complete `FieldReader.found`.
+KEY: Final = 0x100
+VALUE: Final = 0x200
+TTL_MS: Final = 0x400
+LEASE: Final = 0x800
+
+_TTL_KIND_SHIFT: Final = 2
+_TTL_KIND: Final = 0x07 << _TTL_KIND_SHIFT
+"""Three flags of the operations that have a `TtlKind`."""
+_TTL_KINDS: Final = list(TtlKind)
+TTL: Final = TTL_MS | _TTL_KIND
+
+
+class FieldWriter:
+    """Adds operations to `parts`, as commands of a slot and under a stamp where they have one."""
+
+    def __init__(self, parts: list[bytes], slot: Slot = SHARD_WIDE, stamp: SessionStamp | None = None) -> None:
+        self.parts = parts
+        self.tag = 0
+        """Of the operation that is written next."""
+        self._slot = slot
+        self._flags, self._stamp = 0, b""
+        if stamp is not None:
+            self._flags, self._stamp = STAMPED, STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked)
+
+    def write(
+        self,
+        key: bytes = b"",
+        value: bytes = b"",
+        *,
+        flags: int = 0,
+        body: Iterable[bytes] = (),
+        conditions: bytes = b"",
+        namespace: int = 0,
+        ttl_ms: int = 0,
+        ttl_kind: TtlKind = TtlKind.FIXED,
+        lease: int = 0,
+    ) -> None:
+        """Add one operation. A field at its default takes no room. Raises: `struct.error` where a number does not fit."""
+        flags |= self._flags
+        if ttl_kind is not TtlKind.FIXED:
+            flags |= ttl_kind << _TTL_KIND_SHIFT
+        prefix = self._stamp
+        if namespace or ttl_ms or lease:
+            flags |= EXTENDED
+            prefix += _EXTENSION.pack(namespace, ttl_ms, lease)
+        if conditions:
+            flags |= CONDITIONED
+            prefix += conditions
+        self.parts += (_head(self.tag, flags, self._slot, len(key), len(value)), prefix, *body, key, value)
+
+
+class FieldReader:
+    """The fields of one operation. Conditions, body, then key and value are to be asked for in this order."""
+
+    stamp: SessionStamp | None = None
+    namespace: int = 0
+    ttl_ms: int = 0
+    lease: int = 0
+
+    def __init__(self, data: bytes, at: int) -> None:
+        """Begin at its head. Raises: `struct.error` where the data ends before."""
+        self.data = data
+        self.tag, found, self.slot, self._key_bytes, self._value_bytes = _head_from(data, at)
+        at += HEAD_BYTES
+        if found & STAMPED:
+            self.stamp = SessionStamp(*STAMP.unpack_from(data, at))
+            at += STAMP.size
+        if found & EXTENDED:
+            self.namespace, self.ttl_ms, self.lease = _EXTENSION.unpack_from(data, at)
+            at += _EXTENSION.size
+            if self.ttl_ms or self.lease:
+                found |= (TTL_MS if self.ttl_ms else 0) | (LEASE if self.lease else 0)
+            elif not self.namespace:
+                raise MalformedBytes(f"operation before {at}: an extension without contents")
+        if self._key_bytes:
+            found |= KEY
+        if self._value_bytes:
+            found |= VALUE
+        self.found: int = found
+        """Flags of the fields that are there."""
+        self.at = at
+
+    def allow(self, fields: int) -> None:
+        """Raises: `MalformedBytes` where there are other fields than these."""
+        if self.found & ~fields:
+            raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.found:#x}")
+
+    def ttl_kind(self) -> TtlKind:
+        """What `ttl_ms` means. Raises: `MalformedBytes`."""
+        number = (self.found & _TTL_KIND) >> _TTL_KIND_SHIFT
+        if number >= len(_TTL_KINDS):
+            raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")
+        return _TTL_KINDS[number]
+
+    def unpack(self, form: Struct) -> tuple[Any, ...]:
+        """The next numbers."""
+        found = form.unpack_from(self.data, self.at)
+        self.at += form.size
+        return found
+
+    def take(self, size: int) -> bytes:
+        """The next bytes."""
+        self.at += size
+        return self.data[self.at - size : self.at]
+
+    def key_and_value(self) -> tuple[bytes, bytes]:
+        """What stands behind the body."""
+        value_at = self.at + self._key_bytes
+        end = value_at + self._value_bytes
+        found = self.data[self.at : value_at], self.data[value_at:end]
+        self.at = end
+        return found

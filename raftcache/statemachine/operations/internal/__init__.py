@@ -1,0 +1,1 @@
+"""Commands that the cluster proposes itself: expiry, eviction, quotas, restore."""

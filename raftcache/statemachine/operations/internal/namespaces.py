@@ -1,0 +1,70 @@
+"""`SetNamespaces` tells a shard its namespaces; `Purge` removes keys of a dropped one. Clients can send neither."""
+
+from dataclasses import dataclass
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Slot, Term
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.internal.expiry import KeyUpkeep, read_upkeep
+from raftcache.statemachine.operations.internal.system import SystemOperation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import Allotment, Namespaces, read_allotment
+
+
+@dataclass(slots=True)
+class SetNamespaces(SystemOperation):
+    """From here on the shard has exactly these namespaces and shares. Result: `WriteResult`, which fails if it came too late."""
+
+    allotment: Allotment
+
+    def carry_out(self, namespaces: Namespaces) -> bool:
+        """Whether it follows directly on what the shard has. An older list would bring dropped namespaces back."""
+        new, old = self.allotment, namespaces.allotment
+        if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
+            return False
+        namespaces.adopt(new)
+        return True
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        if not internal:
+            raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
+        shares = self.allotment.shares
+        if not shares or shares[0].namespace.number != DEFAULT_NAMESPACE:
+            raise InvalidRequest("the namespaces of a shard begin with the default one")
+        return SHARD_WIDE
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allotment.shares))
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(body=(self.allotment.encode(),))
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "SetNamespaces":
+        reader.allow(STAMPED)
+        allotment, reader.at = read_allotment(reader.data, reader.at)
+        return SetNamespaces(allotment)
+
+
+@dataclass(slots=True)
+class Purge(KeyUpkeep):
+    """Remove the keys, at one revision, if their namespace is dropped."""
+
+    term: Term
+    keys: list[bytes]
+    namespace: int = DEFAULT_NAMESPACE
+
+    def carry_out(self, table: KeyTable) -> None:
+        if table.namespaces.is_dropped(self.namespace):
+            keys = table.within_one_step(self.keys, self.namespace)
+            stored = [key for key in keys if table.stored(key, self.namespace) is not None]
+            table.remove(stored, self.namespace, ChangeKind.DELETED)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Purge":
+        return Purge(*read_upkeep(reader))

@@ -1,0 +1,102 @@
+"""`Restore` raises a shard's revision and writes keys of a backup. Clients cannot send it."""
+
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Revision, Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
+from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
+from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
+from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.leases import FENCES
+
+_HEAD = Struct(">QI")
+"""Revision, count of keys."""
+_KEY = Struct(">HIQQQ")
+"""Bytes of key and value, and the numbers of a `SavedKey`. Key and value follow."""
+
+
+@dataclass(slots=True)
+class SavedKey:
+    """What a key keeps through backup and restore."""
+
+    key: bytes
+    value: bytes
+    version: int = 1
+    expire_at_ms: int = 0
+    """A time of day; 0: never."""
+    sliding_ms: int = 0
+
+
+@dataclass(slots=True)
+class Restore(Operation):
+    """Raise the shard's revision to `revision`, then write the unexpired keys at one revision, whatever the quota.
+
+    Result: `WriteResult`. It fails once the shard is `LOADING_REVISIONS` further. The end of a restore takes it there, so a delayed
+    duplicate cannot undo what clients write afterwards.
+    """
+
+    revision: int
+    keys: list[SavedKey]
+    namespace: int = DEFAULT_NAMESPACE
+
+    def carry_out(self, table: KeyTable) -> WriteResult:
+        """Do it."""
+        owned = all(table.owned[slot_of(saved.key)] for saved in self.keys)
+        if not owned or table.revision >= self.revision + LOADING_REVISIONS:
+            return WriteResult(table.revision, succeeded=False)
+        if table.revision < self.revision:
+            table.revision = table.compacted = Revision(self.revision)
+        alive = [saved for saved in self.keys if not 0 < saved.expire_at_ms <= table.time_of_day_ms]
+        if alive:
+            table.next_revision()
+        for saved in alive:
+            lifetime = FOREVER
+            if saved.expire_at_ms:
+                lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
+            table.note(saved.key, self.namespace, saved.value, lifetime, saved.version)
+        return WriteResult(table.revision)
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        if not internal:
+            raise InvalidRequest("Restore is a command of the cluster itself; clients cannot send it")
+        if not 0 < self.revision <= RESTORED_MAX + LOADING_REVISIONS:
+            raise InvalidRequest(f"no restore begins at revision {self.revision}")
+        if self.namespace != FENCES:
+            check_namespace(self.namespace, internal=False)
+        for saved in self.keys:
+            check_key(saved.key, limits)
+            check_value(saved.value, limits)
+            check_integer("version", saved.version, lo=1)
+            check_integer("expire_at_ms", saved.expire_at_ms, lo=0)
+            check_ttl(saved.sliding_ms, TtlKind.FIXED)
+        return SHARD_WIDE
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + sum([_KEY.size + len(saved.key) + len(saved.value) for saved in self.keys])
+
+    def write_count(self) -> int:
+        return len(self.keys)
+
+    def encode(self, writer: FieldWriter) -> None:
+        body = [_HEAD.pack(self.revision, len(self.keys))]
+        for saved in self.keys:
+            numbers = _KEY.pack(len(saved.key), len(saved.value), saved.version, saved.expire_at_ms, saved.sliding_ms)
+            body += (numbers, saved.key, saved.value)
+        writer.write(body=body, namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Restore":
+        reader.allow(STAMPED | EXTENDED)
+        revision, count = reader.unpack(_HEAD)
+        keys = []
+        for _ in range(count):
+            key_bytes, value_bytes, version, expire_at_ms, sliding_ms = reader.unpack(_KEY)
+            keys.append(SavedKey(reader.take(key_bytes), reader.take(value_bytes), version, expire_at_ms, sliding_ms))
+        return Restore(revision, keys, reader.namespace)

@@ -1,0 +1,62 @@
+"""`Append`: add bytes to the end of a value."""
+
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import ValueTooLarge
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import VALUE_BYTES_CEILING, KvLimits, check_value, shown
+from raftcache.statemachine.model.results import IncrementResult
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
+from raftcache.statemachine.operations.keys.timed_write import TimedWrite
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.tables.write_set import Evaluation
+
+_LIMIT = Struct(">I")
+
+
+@dataclass(slots=True)
+class Append(TimedWrite):
+    """Add `value` to the key's value. An absent key is created, with the TTL. Result: `IncrementResult`, the new length."""
+
+    key: bytes
+    value: bytes
+    ttl_ms: int = 0
+    ttl_kind: TtlKind = TtlKind.FIXED
+    namespace: int = DEFAULT_NAMESPACE
+    value_bytes_max: int = VALUE_BYTES_CEILING
+    """Of the whole value. `check` lowers it to the gateway's setting, which so reaches all replicas through the log."""
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        check_value(self.value, limits)
+        self.value_bytes_max = min(self.value_bytes_max, limits.value_bytes_max)
+        return self.check_key(limits, internal=internal)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
+
+    def evaluate(self, state: Evaluation) -> IncrementResult:
+        entry = state.get(self.key)
+        value = self.value if entry is None else entry.value + self.value
+        if len(value) > self.value_bytes_max:
+            raise ValueTooLarge(
+                f"the value of {shown(self.key)} would grow to {len(value)} bytes; limits.value_bytes_max allows "
+                f"{self.value_bytes_max}: go on under another key. Nothing was changed"
+            )
+        state.put(self.key, value, self.lifetime_if_new(state, entry))
+        return IncrementResult(state.revision, len(value))
+
+    def encode(self, writer: FieldWriter) -> None:
+        body = (_LIMIT.pack(self.value_bytes_max),)
+        writer.write(
+            self.key, self.value, body=body, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Append":
+        reader.allow(STAMPED | EXTENDED | TTL | KEY | VALUE)
+        (bytes_max,) = reader.unpack(_LIMIT)
+        key, value = reader.key_and_value()
+        return Append(key, value, reader.ttl_ms, reader.ttl_kind(), reader.namespace, bytes_max)

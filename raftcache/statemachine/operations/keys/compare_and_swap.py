@@ -1,0 +1,72 @@
+"""`CompareAndSwap`: write a key if its value is the expected one."""
+
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
+from raftcache.statemachine.operations.keys.timed_write import TimedWrite
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.tables.leases import check_lease
+from raftcache.statemachine.tables.write_set import Evaluation
+
+_LENGTH = Struct(">I")
+_EXPECTED = 0x01
+"""Flag: an expected value follows; without it the key must be absent."""
+
+
+@dataclass(slots=True)
+class CompareAndSwap(TimedWrite):
+    """Write `value` if the key's value is `expected` (`None` = the key is absent). Result: `WriteResult`."""
+
+    key: bytes
+    expected: bytes | None
+    value: bytes
+    ttl_ms: int = 0
+    lease: int = 0
+    namespace: int = DEFAULT_NAMESPACE
+    ttl_kind: TtlKind = TtlKind.FIXED
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        slot = self.check_key(limits, internal=internal)
+        check_value(self.value, limits)
+        check_value(self.expected or b"", limits)
+        check_lease(self.lease, self.key)
+        return slot
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value) + len(self.expected or b"")
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        entry = state.get(self.key)
+        if (None if entry is None else entry.value) != self.expected:
+            return WriteResult(state.revision, False, None, entry)
+        state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
+        return WriteResult(state.revision)
+
+    def encode(self, writer: FieldWriter) -> None:
+        expected = self.expected
+        writer.write(
+            self.key,
+            self.value,
+            flags=0 if expected is None else _EXPECTED,
+            body=() if expected is None else (_LENGTH.pack(len(expected)), expected),
+            namespace=self.namespace,
+            ttl_ms=self.ttl_ms,
+            ttl_kind=self.ttl_kind,
+            lease=self.lease,
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "CompareAndSwap":
+        reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
+        expected = None
+        if reader.found & _EXPECTED:
+            (size,) = reader.unpack(_LENGTH)
+            expected = reader.take(size)
+        key, value = reader.key_and_value()
+        return CompareAndSwap(key, expected, value, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())

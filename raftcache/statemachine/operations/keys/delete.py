@@ -1,0 +1,65 @@
+"""`Delete`: remove one key."""
+
+from dataclasses import dataclass
+
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.operations.conditions import (
+    RETURN_PREVIOUS,
+    ConditionalWrite,
+    Conditions,
+    all_hold,
+    bytes_of,
+    encode_conditions,
+    read_conditions,
+)
+from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, KEY, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.tables.write_set import Evaluation
+
+
+@dataclass(slots=True)
+class Delete(ConditionalWrite):
+    """Remove one key if all `conditions` hold. Deleting an absent key succeeds, and bumps no revision. Result: `WriteResult`."""
+
+    key: bytes
+    conditions: Conditions = ()
+    return_previous: bool = False
+    namespace: int = DEFAULT_NAMESPACE
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        self.check_conditions(limits)
+        return self.check_key(limits, internal=internal)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.key) + bytes_of(self.conditions)
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        entry = state.get(self.key)
+        if not all_hold(self.conditions, state):
+            return WriteResult(state.revision, False, None, entry)
+        if entry is None:
+            return WriteResult(state.revision)
+        state.put(self.key, None)
+        return WriteResult(state.revision, True, entry if self.return_previous else None, None, True)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(
+            self.key,
+            flags=RETURN_PREVIOUS if self.return_previous else 0,
+            conditions=encode_conditions(self.conditions),
+            namespace=self.namespace,
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Delete":
+        reader.allow(STAMPED | EXTENDED | CONDITIONED | KEY | RETURN_PREVIOUS)
+        conditions = read_conditions(reader)
+        key, _ = reader.key_and_value()
+        return Delete(key, conditions, bool(reader.found & RETURN_PREVIOUS), reader.namespace)

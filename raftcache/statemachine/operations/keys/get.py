@@ -1,0 +1,45 @@
+"""`Get`: read one key."""
+
+from dataclasses import dataclass
+
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.results import GetResult
+from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, TTL_MS, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import KeyOperation
+from raftcache.statemachine.tables.write_set import Evaluation
+
+
+@dataclass(slots=True)
+class Get(KeyOperation):
+    """Read one key. Result: `GetResult`."""
+
+    key: bytes
+    namespace: int = DEFAULT_NAMESPACE
+    max_age_ms: int = 0
+    """Of a stale read: a replica whose state may be older leaves the read to the leader; 0: any age."""
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def evaluate(self, state: Evaluation) -> GetResult:
+        entry = state.get(self.key)
+        if entry is not None and needs_renewal(entry):
+            state.retime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
+            entry = state.get(self.key)
+        return GetResult(state.revision, entry)
+
+    def encode(self, writer: FieldWriter) -> None:
+        # The age takes the place of a write's TTL.
+        writer.write(self.key, namespace=self.namespace, ttl_ms=self.max_age_ms)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Get":
+        reader.allow(EXTENDED | TTL_MS | KEY)
+        key, _ = reader.key_and_value()
+        return Get(key, reader.namespace, reader.ttl_ms)

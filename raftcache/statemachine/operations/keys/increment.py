@@ -1,0 +1,108 @@
+"""`Increment`: add to the number at a key."""
+
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, shown
+from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
+from raftcache.statemachine.operations.keys.timed_write import TimedWrite
+from raftcache.statemachine.tables.write_set import Evaluation
+
+INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
+
+_NUMBERS = Struct(">qq")
+"""Delta and initial; minimum and maximum."""
+_BOUNDED = 0x01
+"""Flag: the second pair follows."""
+
+
+@dataclass(slots=True)
+class Increment(TimedWrite):
+    """Add `delta` to the signed 64-bit decimal ASCII number at the key (`initial` where absent). Overflow is refused.
+
+    The TTL is that of a key which this creates. Result: `IncrementResult`; a failed `WriteResult` where the sum would pass the bound
+    that it moves towards.
+    """
+
+    key: bytes
+    delta: int = 1
+    initial: int = 0
+    namespace: int = DEFAULT_NAMESPACE
+    ttl_ms: int = 0
+    ttl_kind: TtlKind = TtlKind.FIXED
+    minimum: int = INTEGER_MIN
+    maximum: int = INTEGER_MAX
+
+    def has_conditions(self) -> bool:
+        """Whether it has a minimum or a maximum."""
+        return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        slot = self.check_key(limits, internal=internal)
+        check_integer("delta", self.delta, lo=INTEGER_MIN)
+        check_integer("initial", self.initial, lo=INTEGER_MIN)
+        check_integer("minimum", self.minimum, lo=INTEGER_MIN)
+        check_integer("maximum", self.maximum, lo=self.minimum)
+        return slot
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        return INTEGER_DIGITS_MAX if self.has_conditions() else 0
+
+    def evaluate(self, state: Evaluation) -> IncrementResult | WriteResult:
+        entry = state.get(self.key)
+        number = self.delta + (self.initial if entry is None else number_of(entry))
+        if not INTEGER_MIN <= number <= INTEGER_MAX:
+            raise InvalidRequest(
+                f"adding {self.delta} to {shown(self.key)} gives {number}, which does not fit into a signed 64-bit number; "
+                f"nothing was changed"
+            )
+        if (self.delta > 0 and number > self.maximum) or (self.delta < 0 and number < self.minimum):
+            return WriteResult(state.revision, False, None, entry)
+        state.put(self.key, b"%d" % number, self.lifetime_if_new(state, entry))
+        return IncrementResult(state.revision, number)
+
+    def encode(self, writer: FieldWriter) -> None:
+        flags, body = 0, [_NUMBERS.pack(self.delta, self.initial)]
+        if self.has_conditions():
+            flags = _BOUNDED
+            body.append(_NUMBERS.pack(self.minimum, self.maximum))
+        writer.write(
+            self.key, flags=flags, body=body, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Increment":
+        reader.allow(STAMPED | EXTENDED | TTL | KEY | _BOUNDED)
+        delta, initial = reader.unpack(_NUMBERS)
+        increment = Increment(b"", delta, initial, reader.namespace, reader.ttl_ms, reader.ttl_kind())
+        if reader.found & _BOUNDED:
+            increment.minimum, increment.maximum = reader.unpack(_NUMBERS)
+            if not increment.has_conditions():
+                raise MalformedBytes(f"increment before {reader.at}: bounds that bound nothing")
+        increment.key, _ = reader.key_and_value()
+        return increment
+
+
+def number_of(entry: KeyEntry) -> int:
+    """The signed 64-bit number that an entry holds, in plain decimal ASCII. Raises: `InvalidRequest`.
+
+    Only the form that `Increment` itself writes: no plus, no leading zero, no space.
+    """
+    value = entry.value
+    if len(value) <= INTEGER_DIGITS_MAX:
+        try:
+            number = int(value)
+        except ValueError:
+            pass
+        else:
+            # `int` accepts more than that ("+1", "1_0", " 1"): the number must format to the same bytes.
+            if b"%d" % number == value and INTEGER_MIN <= number <= INTEGER_MAX:
+                return number
+    raise InvalidRequest(
+        f"the value of {shown(entry.key)} ({len(value)} bytes) is not a decimal number of 64 bits; nothing was changed"
+    )

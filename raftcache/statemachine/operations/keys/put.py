@@ -1,0 +1,192 @@
+"""`Put`: write one key. `PutMany`: plain puts of many keys as one command."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from struct import Struct, pack, unpack_from
+from typing import Final
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED, MalformedBytes
+from raftcache.statemachine.model.limits import (
+    KEY_BYTES_CEILING,
+    VALUE_BYTES_CEILING,
+    KvLimits,
+    all_fit,
+    check_key,
+    check_namespace,
+    check_value,
+)
+from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, check_ttl
+from raftcache.statemachine.operations.conditions import (
+    RETURN_PREVIOUS,
+    ConditionalWrite,
+    Conditions,
+    all_hold,
+    bytes_of,
+    encode_conditions,
+    read_conditions,
+)
+from raftcache.statemachine.operations.fields import (
+    CONDITIONED,
+    EXTENDED,
+    KEY,
+    LEASE,
+    STAMPED,
+    TTL,
+    TTL_MS,
+    VALUE,
+    FieldReader,
+    FieldWriter,
+)
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.tables.leases import check_lease
+from raftcache.statemachine.tables.write_set import Evaluation
+
+PUT_OVERHEAD_BYTES: Final = 128
+"""Of each put of a `PutMany`, beside its key and value."""
+
+NUMBERED: Final = 0x01
+"""Flag of a `PutMany` with a stamp: its puts are separate commands under consecutive numbers, of which the stamp has the first."""
+
+_COUNT = Struct(">I")
+
+
+@dataclass(slots=True)
+class Put(ConditionalWrite):
+    """Write one key if all `conditions` (all on this key) hold. `return_previous` adds the entry that was there.
+
+    Result: `WriteResult`.
+    """
+
+    key: bytes
+    value: bytes
+    conditions: Conditions = ()
+    return_previous: bool = False
+    ttl_ms: int = 0
+    lease: int = 0
+    namespace: int = DEFAULT_NAMESPACE
+    ttl_kind: TtlKind = TtlKind.FIXED
+
+    def is_plain(self) -> bool:
+        """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
+        if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED:
+            return False
+        if self.ttl_kind is not TtlKind.FIXED or not 0 <= self.ttl_ms <= TTL_MS_MAX:
+            return False
+        return 0 < len(self.key) <= KEY_BYTES_CEILING and len(self.value) <= VALUE_BYTES_CEILING
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        # The plain put first: it is most of what a gateway sees.
+        if len(self.key) <= limits.key_bytes_max and len(self.value) <= limits.value_bytes_max and self.is_plain():
+            return slot_of(self.key)
+        slot = self.check_key(limits, internal=internal)
+        check_value(self.value, limits)
+        check_ttl(self.ttl_ms, self.ttl_kind)
+        check_lease(self.lease, self.key)
+        self.check_conditions(limits)
+        return slot
+
+    def request_bytes(self) -> int:
+        size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
+        return size + bytes_of(self.conditions) if self.conditions else size
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        entry = state.get(self.key)
+        if not all_hold(self.conditions, state):
+            return WriteResult(state.revision, False, None, entry)
+        state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
+        return WriteResult(state.revision, True, entry if self.return_previous else None)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(
+            self.key,
+            self.value,
+            flags=RETURN_PREVIOUS if self.return_previous else 0,
+            conditions=encode_conditions(self.conditions),
+            namespace=self.namespace,
+            ttl_ms=self.ttl_ms,
+            ttl_kind=self.ttl_kind,
+            lease=self.lease,
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Put":
+        reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
+        conditions = read_conditions(reader)
+        key, value = reader.key_and_value()
+        previous = bool(reader.found & RETURN_PREVIOUS)
+        return Put(key, value, conditions, previous, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())
+
+
+@dataclass(slots=True)
+class PutMany(Operation):
+    """Plain puts of many keys of one shard, in their order: each with a revision of its own, and as if sent alone.
+
+    A batch of puts travels like this: one request, one command and one result, whatever its length. In bytes they are
+    columns, so that they are packed and unpacked by the column: count u32, the lengths of keys u16 and of values u32, then
+    the keys, then the values. Result: `PutManyResult`.
+    """
+
+    keys: list[bytes]
+    values: list[bytes]
+    """As many as keys."""
+    ttl_ms: int = 0
+    """Of each key, fixed."""
+    namespace: int = DEFAULT_NAMESPACE
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        keys, values = self.keys, self.values
+        if not keys or len(keys) != len(values):
+            raise InvalidRequest(
+                f"many puts have {len(keys)} keys and {len(values)} values; they have as many, and one at least"
+            )
+        # All at once; one by one only to find the one that is wrong.
+        if not all_fit(keys, values, limits):
+            for key in keys:
+                check_key(key, limits)
+            for value in values:
+                check_value(value, limits)
+        check_ttl(self.ttl_ms, TtlKind.FIXED)
+        check_namespace(self.namespace, internal=False)
+        return SHARD_WIDE
+
+    def accesses(self) -> Sequence[Access]:
+        return [Access(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+
+    def request_bytes(self) -> int:
+        size = sum(map(len, self.keys)) + sum(map(len, self.values))
+        return REQUEST_OVERHEAD_BYTES + PUT_OVERHEAD_BYTES * len(self.keys) + size
+
+    def write_count(self) -> int:
+        return len(self.keys)
+
+    def encode(self, writer: FieldWriter) -> None:
+        self.encode_with(writer, 0)
+
+    def encode_with(self, writer: FieldWriter, flags: int) -> None:
+        """The same with `NUMBERED`."""
+        keys, values = self.keys, self.values
+        count = len(keys)
+        if not count or count != len(values):
+            raise ValueError(f"many puts of {count} keys and {len(values)} values cannot be encoded")
+        lengths = pack(f">{count}H{count}I", *map(len, keys), *map(len, values))
+        writer.write(
+            flags=flags,
+            body=(_COUNT.pack(count), lengths, *keys, *values),
+            ttl_ms=self.ttl_ms,
+            namespace=self.namespace,
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "PutMany":
+        reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.found & STAMPED else 0))
+        (count,) = reader.unpack(_COUNT)
+        if not count:
+            raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
+        lengths: tuple[int, ...] = unpack_from(f">{count}H{count}I", reader.data, reader.at)
+        reader.at += 6 * count
+        parts = [reader.take(size) for size in lengths]
+        return PutMany(parts[:count], parts[count:], reader.ttl_ms, reader.namespace)

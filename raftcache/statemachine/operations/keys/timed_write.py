@@ -1,0 +1,25 @@
+"""What all writes have in common that can give their key a TTL."""
+
+from raftcache.ids import Slot
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.results import KeyEntry
+from raftcache.statemachine.model.ttl import Lifetime, TtlKind, check_ttl
+from raftcache.statemachine.operations.operation import KeyOperation
+from raftcache.statemachine.tables.write_set import Evaluation
+
+
+class TimedWrite(KeyOperation):
+    """See the module."""
+
+    __slots__ = ()
+
+    ttl_ms: int
+    ttl_kind: TtlKind
+
+    def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
+        check_ttl(self.ttl_ms, self.ttl_kind)
+        return KeyOperation.check_key(self, limits, internal=internal)
+
+    def lifetime_if_new(self, state: Evaluation, entry: KeyEntry | None) -> Lifetime:
+        """For a write that changes a value in place: its TTL counts only where it creates the key."""
+        return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

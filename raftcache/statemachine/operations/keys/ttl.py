@@ -1,0 +1,83 @@
+"""`Touch`: give a key another TTL, or none. `TimeToLive`: ask what is left of it."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.results import GetResult, WriteResult
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
+from raftcache.statemachine.operations.keys.timed_write import TimedWrite
+from raftcache.statemachine.operations.operation import KeyOperation
+from raftcache.statemachine.tables.write_set import Evaluation
+
+_RETURN_ENTRY: Final = 0x01
+
+
+@dataclass(slots=True)
+class Touch(TimedWrite):
+    """Replace the TTL of a key. Value, version and revisions stay, so it spoils nobody's condition.
+
+    Result: `WriteResult`, which `succeeded` if the key is there; with `return_entry`, `previous` is the key as it was found.
+    """
+
+    key: bytes
+    ttl_ms: int = 0
+    ttl_kind: TtlKind = TtlKind.FIXED
+    return_entry: bool = False
+    namespace: int = DEFAULT_NAMESPACE
+
+    @staticmethod
+    def grows() -> bool:
+        # By 24 bytes at most, and it is a way out of a full shard.
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        if not (self.ttl_ms or self.ttl_kind):
+            raise InvalidRequest("a touch needs the key's new TTL, or `no_ttl`", metadata={"field": "expiry"})
+        return self.check_key(limits, internal=internal)
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        entry = state.get(self.key)
+        if entry is not None:
+            state.retime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
+        return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
+
+    def encode(self, writer: FieldWriter) -> None:
+        flags = _RETURN_ENTRY if self.return_entry else 0
+        writer.write(self.key, flags=flags, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Touch":
+        reader.allow(STAMPED | EXTENDED | TTL | KEY | _RETURN_ENTRY)
+        key, _ = reader.key_and_value()
+        return Touch(key, reader.ttl_ms, reader.ttl_kind(), bool(reader.found & _RETURN_ENTRY), reader.namespace)
+
+
+@dataclass(slots=True)
+class TimeToLive(KeyOperation):
+    """Read one key without its value. Unlike `Get` it renews no sliding TTL. Result: `GetResult`."""
+
+    key: bytes
+    namespace: int = DEFAULT_NAMESPACE
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def evaluate(self, state: Evaluation) -> GetResult:
+        entry = state.get(self.key)
+        return GetResult(state.revision, None if entry is None else entry.without_value())
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "TimeToLive":
+        reader.allow(EXTENDED | KEY)
+        key, _ = reader.key_and_value()
+        return TimeToLive(key, reader.namespace)

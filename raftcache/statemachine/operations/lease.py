@@ -1,0 +1,273 @@
+"""The operations on leases and locks. `statemachine/tables/leases.py` has their records.
+
+A lock is taken with `Lock`, which grants a lease. It is kept and released as that lease is, and waited for with `ObserveLock`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.errors import InvalidRequest, ValueTooLarge
+from raftcache.ids import Slot
+from raftcache.statemachine.model.limits import KvLimits, check_key
+from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.ttl import TTL_MS_MAX, Lifetime
+from raftcache.statemachine.operations.fields import (
+    EXTENDED,
+    KEY,
+    LEASE,
+    STAMPED,
+    TTL_MS,
+    VALUE,
+    FieldReader,
+    FieldWriter,
+)
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.tables import leases
+from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.leases import LEASES, LOCK_CLAIMS_MAX, LOCK_VALUE_BYTES_MAX, Terms
+
+_IF_FREE: Final = 0x01
+
+
+class LeaseOperation(Operation):
+    """An operation on the leases of one slot."""
+
+    __slots__ = ()
+
+    def carry_out(self, table: KeyTable) -> Result:
+        """Do it. Raises: `LeaseExpired`; then nothing has changed."""
+        raise NotImplementedError
+
+
+class _ById(LeaseOperation):
+    """One that names nothing but a lease."""
+
+    __slots__ = ()
+
+    lease: int
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        return leases.slot_of_lease(self.lease)
+
+    def accesses(self) -> Sequence[Access]:
+        # Any key of the slot may have the lease.
+        return (Access(b"", None, not self.writes(), self.writes()),)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(lease=self.lease)
+
+
+@dataclass(slots=True)
+class GrantLease(LeaseOperation):
+    """Grant a lease in the slot of `key`. Result: `LeaseResult`."""
+
+    key: bytes
+    ttl_ms: int
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        check_key(self.key, limits)
+        if not 0 < self.ttl_ms <= TTL_MS_MAX:
+            raise InvalidRequest(
+                f"the lease's TTL is {self.ttl_ms} ms; it must lie between 1 ms and 100 years",
+                metadata={"field": "ttl_ms"},
+            )
+        return slot_of(self.key)
+
+    def accesses(self) -> Sequence[Access]:
+        return (Access(self.key, self.key + b"\0", reads=False, writes=True),)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.key)
+
+    def carry_out(self, table: KeyTable) -> Result:
+        table.next_revision()
+        lease = leases.grant(table, slot_of(self.key), Terms(self.ttl_ms))
+        return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(self.key, ttl_ms=self.ttl_ms)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "GrantLease":
+        _allow(reader, STAMPED | TTL_MS | KEY)
+        return GrantLease(reader.key_and_value()[0], reader.ttl_ms)
+
+
+@dataclass(slots=True)
+class KeepAlive(_ById):
+    """Begin the TTL of a lease anew. It takes no revision. Result: `LeaseResult`."""
+
+    lease: int
+
+    def carry_out(self, table: KeyTable) -> Result:
+        terms, _ = leases.living(table, self.lease)
+        table.retime(leases.key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
+        return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "KeepAlive":
+        _allow(reader, STAMPED | LEASE)
+        return KeepAlive(reader.lease)
+
+
+@dataclass(slots=True)
+class RevokeLease(_ById):
+    """End a lease, with its keys and its claim to a lock, at one revision. Result: `WriteResult`, `deleted` if it lived."""
+
+    lease: int
+
+    def carry_out(self, table: KeyTable) -> Result:
+        lived = leases.lives(table, self.lease)
+        if lived:
+            table.next_revision()
+            table.rest = leases.end(table, self.lease, ChangeKind.DELETED)
+        return WriteResult(table.revision, deleted=lived)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "RevokeLease":
+        _allow(reader, STAMPED | LEASE)
+        return RevokeLease(reader.lease)
+
+
+@dataclass(slots=True)
+class GetLease(_ById):
+    """Read a lease's remaining time and its keys. Result: `LeaseResult`, of lease 0 if it is gone."""
+
+    lease: int
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    def carry_out(self, table: KeyTable) -> Result:
+        if not leases.lives(table, self.lease):
+            return LeaseResult(table.revision, 0, 0, 0, [])
+        terms, left_ms = leases.living(table, self.lease)
+        keys = [
+            key
+            for namespace, key in leases.members(table, self.lease)
+            if namespace in table.namespaces.shares and not _is_expired(table, key, namespace)
+        ]
+        return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "GetLease":
+        _allow(reader, LEASE)
+        return GetLease(reader.lease)
+
+
+@dataclass(slots=True)
+class Lock(LeaseOperation):
+    """Grant a lease that claims a lock, behind all earlier claims; with `if_free` only if there is none. Result: `LockResult`."""
+
+    name: bytes
+    ttl_ms: int
+    value: bytes = b""
+    if_free: bool = False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        if len(self.value) > LOCK_VALUE_BYTES_MAX:
+            raise ValueTooLarge(
+                f"the value of a lock has at most {LOCK_VALUE_BYTES_MAX} bytes, and this one has {len(self.value)}",
+                metadata={"limit": str(LOCK_VALUE_BYTES_MAX), "actual": str(len(self.value))},
+            )
+        return GrantLease(self.name, self.ttl_ms).check(limits)
+
+    def accesses(self) -> Sequence[Access]:
+        return (Access(self.name, self.name + b"\0", reads=True, writes=True),)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.name) + len(self.value)
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        return LOCK_VALUE_BYTES_MAX
+
+    def carry_out(self, table: KeyTable) -> Result:
+        full = len(leases.claims(table, self.name)) >= LOCK_CLAIMS_MAX
+        if full or (self.if_free and leases.queue(table, self.name)):
+            return _lock_result(table, self.name, 0)
+        table.next_revision()
+        lease = leases.grant(table, slot_of(self.name), Terms(self.ttl_ms, self.name, self.value))
+        return _lock_result(table, self.name, lease)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(self.name, self.value, flags=_IF_FREE if self.if_free else 0, ttl_ms=self.ttl_ms)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Lock":
+        _allow(reader, STAMPED | TTL_MS | KEY | VALUE | _IF_FREE)
+        name, value = reader.key_and_value()
+        return Lock(name, reader.ttl_ms, value, bool(reader.found & _IF_FREE))
+
+
+@dataclass(slots=True)
+class ObserveLock(LeaseOperation):
+    """Read who holds a lock, and whether `lease` still claims it. Result: `LockResult`."""
+
+    name: bytes
+    lease: int = 0
+    wait_ms: int = 0
+    known_token: int = 0
+    """The node that takes the request puts it off for up to `wait_ms`: while `lease` waits, or without one while the holder has
+    `known_token` (`shard/routing/lock_waits.py`). Neither is encoded: the leader answers at once."""
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        check_key(self.name, limits)
+        leases.check_lease(self.lease, self.name)
+        return slot_of(self.name)
+
+    def accesses(self) -> Sequence[Access]:
+        return (Access(self.name, self.name + b"\0", reads=True, writes=False),)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.name)
+
+    def carry_out(self, table: KeyTable) -> Result:
+        return _lock_result(table, self.name, self.lease)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(self.name, lease=self.lease)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "ObserveLock":
+        _allow(reader, LEASE | KEY)
+        return ObserveLock(reader.key_and_value()[0], reader.lease)
+
+
+def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
+    """Returns whether a key of a living lease has run out of its own TTL.
+
+    The key's record is read only while the expiry index is still being built, after a restart.
+    """
+    expiry_ms = table.expiries.leased.get((namespace, key))
+    if expiry_ms is not None:
+        return table.has_passed(expiry_ms)
+    return not table.expiries.complete and table.is_expired(key, namespace)
+
+
+def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
+    queue = leases.queue(table, name)
+    if not queue:
+        return LockResult(table.revision, 0, 0, 0, b"")
+    claim = lease if lease in queue and leases.lives(table, lease) else 0
+    return LockResult(table.revision, claim, queue[0], len(queue) - 1, leases.living(table, queue[0])[0].value)
+
+
+def _allow(reader: FieldReader, fields: int) -> None:
+    """Leases have no namespace. Raises: `MalformedBytes`."""
+    reader.allow(fields if reader.namespace else fields | EXTENDED)

@@ -1,0 +1,137 @@
+"""`Commit`: the end of an optimistic transaction that a front has computed from reads.
+
+It differs from a `Transaction` in what such a front needs:
+- its conditions also notice a changed TTL;
+- a conflict leaves the session's sequence number free, so all attempts share one number and at most one succeeds;
+- it carries the front's reply, which the session keeps: a later attempt gets the reply of the one that succeeded;
+- only its bytes are limited.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.ids import Revision, Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, facts
+from raftcache.statemachine.model.results import KeyEntry, WriteResult
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
+from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import (
+    REQUEST_OVERHEAD_BYTES,
+    Access,
+    KeyOperation,
+    Operation,
+    read_operation,
+    write_operation,
+)
+from raftcache.statemachine.tables.write_set import Evaluation
+
+_HEAD = Struct(">HIII")
+"""Slot, keys seen, changes, bytes of the reply."""
+_KEY_BYTES = Struct(">H")
+_MARK = Struct(">QQ")
+
+
+def mark_of(entry: KeyEntry | None) -> bytes:
+    """16 bytes that change when the key is written or gets another TTL. The renewal of a sliding TTL is no change."""
+    if entry is None:
+        return _MARK.pack(0, 0)
+    return _MARK.pack(entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
+
+
+@dataclass(slots=True)
+class Commit(Operation):
+    """Make `changes` at one revision if each key in `seen` still has its mark.
+
+    Result: `WriteResult`; if it `succeeded`, the value of `previous` is `reply`.
+    """
+
+    slot: Slot
+    seen: list[tuple[bytes, bytes]]
+    changes: list[KeyOperation]
+    reply: bytes = b""
+    namespace: int = DEFAULT_NAMESPACE
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        size, bytes_max = self.request_bytes(), limits.transaction_bytes_max
+        if size > bytes_max:
+            raise BatchTooLarge(
+                f"the transaction and its replies have {size} bytes; limits.transaction_bytes_max allows {bytes_max}: split it",
+                metadata=facts("transaction_bytes_max", bytes_max, size),
+            )
+        check_namespace(self.namespace, internal=False)
+        slots = [change.check(limits) for change in self.changes]
+        for key, _ in self.seen:
+            check_key(key, limits)
+            slots.append(slot_of(key))
+        if not 0 <= self.slot < SLOT_COUNT or slots.count(self.slot) != len(slots):
+            raise InvalidRequest(f"the keys of a commit must lie in its slot, {self.slot}")
+        plain = {each.key for each in self.changes if each.namespace == self.namespace and not each.has_conditions()}
+        if len(plain) != len(self.changes):
+            raise InvalidRequest("a commit changes each key once, in its own namespace, without further conditions")
+        return self.slot
+
+    def accesses(self) -> Sequence[Access]:
+        accesses = [Access(key, key + b"\0", reads=True, writes=False) for key, _ in self.seen]
+        for change in self.changes:
+            accesses += change.accesses()
+        return accesses
+
+    def request_bytes(self) -> int:
+        size = sum([CONDITION_OVERHEAD_BYTES + len(key) for key, _ in self.seen])
+        return REQUEST_OVERHEAD_BYTES + size + len(self.reply) + sum([each.request_bytes() for each in self.changes])
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        return len(self.reply)
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
+        if any(mark_of(state.get(key)) != mark for key, mark in self.seen):
+            return WriteResult(state.revision, False)
+        for change in self.changes:
+            change.evaluate(state)
+        return WriteResult(state.revision, True, KeyEntry(b"", self.reply, 0, Revision(0), Revision(0)))
+
+    def encode(self, writer: FieldWriter) -> None:
+        body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.reply)), self.reply]
+        body += [_KEY_BYTES.pack(len(key)) + key + mark for key, mark in self.seen]
+        writer.write(body=body, namespace=self.namespace)
+        inner = FieldWriter(writer.parts)
+        for change in self.changes:
+            write_operation(inner, change)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Commit":
+        reader.allow(STAMPED | EXTENDED)
+        slot, seen_count, change_count, reply_bytes = reader.unpack(_HEAD)
+        commit = Commit(Slot(slot), [], [], reader.take(reply_bytes), reader.namespace)
+        for _ in range(seen_count):
+            key = reader.take(reader.unpack(_KEY_BYTES)[0])
+            commit.seen.append((key, reader.take(_MARK.size)))
+        for _ in range(change_count):
+            inner = FieldReader(reader.data, reader.at)
+            change = read_operation(inner, KeyOperation)
+            if inner.slot != SHARD_WIDE or inner.stamp is not None:
+                raise MalformedBytes(f"operation before {inner.at}: slot or stamp of its own inside a commit")
+            assert isinstance(change, KeyOperation), type(change)
+            commit.changes.append(change)
+            reader.at = inner.at
+        return commit
+
+
+class Removal(Commit):
+    """A commit that puts nothing, such as the release of a lock. A full disk still takes it."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    @staticmethod
+    def decode(reader: FieldReader) -> Commit:
+        commit = Commit.decode(reader)
+        return Removal(commit.slot, commit.seen, commit.changes, commit.reply, commit.namespace)

@@ -1,0 +1,1 @@
+"""Operations on many keys of one shard."""

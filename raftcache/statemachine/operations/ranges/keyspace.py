@@ -1,0 +1,118 @@
+"""Reads of a whole namespace in one shard: `CountKeys`, and `ListKeys` in the order of slots."""
+
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final
+
+from raftcache.ids import Slot
+from raftcache.statemachine.indexes.slot_index import SlotOrder
+from raftcache.statemachine.model.limits import KvLimits, check_namespace
+from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations.fields import EXTENDED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import Operation
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import Activity
+
+PAGE_KEYS_MAX: Final = 1000
+PAGE_BYTES_MAX: Final = 4 << 20
+"""Either takes a few milliseconds. Values count, because each record is verified."""
+
+_PAGE = Struct(">QQQ")
+
+
+class Census(Operation):
+    """What both have in common."""
+
+    __slots__ = ()
+
+    namespace: int
+
+    def read(self, table: KeyTable) -> Result:
+        """Do it. Raises: `Corruption`."""
+        raise NotImplementedError
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        check_namespace(self.namespace, internal=internal)
+        return SHARD_WIDE
+
+
+@dataclass(slots=True)
+class CountKeys(Census):
+    """A read that counts the keys of one namespace in one shard.
+
+    Its result is a `TransactionResult` of five `IncrementResult`s. In order, their values are: the number of stored
+    keys, the number of those with a TTL, the bytes of all stored records, the number of keys expired so far, and the
+    number evicted so far.
+    """
+
+    namespace: int
+
+    def read(self, table: KeyTable) -> Result:
+        used = table.namespaces.usage(self.namespace)
+        activity = table.namespaces.activity.get(self.namespace) or Activity()
+        counts = [used.keys, used.expiring, used.record_bytes, activity.expirations, activity.evictions]
+        return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "CountKeys":
+        reader.allow(EXTENDED)
+        return CountKeys(reader.namespace)
+
+
+@dataclass(slots=True)
+class ListKeys(Census):
+    """Read about `limit` keys whose places (`slot_order`) are in `[lo, hi)`. A page never ends between keys of one place.
+
+    Result: `ScanResult` without values. `next_key` is the place to go on at, big-endian: `lo` while the order is being collected.
+    """
+
+    lo: int
+    hi: int
+    limit: int
+    namespace: int
+
+    def read(self, table: KeyTable) -> Result:
+        order = table.slot_orders.get(self.namespace)
+        if order is None:
+            order = table.slot_orders[self.namespace] = SlotOrder(self.namespace)
+        order.idle_ticks = 0
+        page = ScanResult(table.revision)
+        reached = self._fill(page, order, table) if order.extend(table.records, table.fingerprints) else self.lo
+        page.count, page.more, page.next_key = len(page.entries), reached < self.hi, reached.to_bytes(8, "big")
+        return page
+
+    def _fill(self, page: ScanResult, order: SlotOrder, table: KeyTable) -> int:
+        met = size = last = 0
+        for place, key in order.keys.since(self.lo):
+            if place >= self.hi:
+                break
+            if place != last and (len(page.entries) >= self.limit or met >= PAGE_KEYS_MAX or size >= PAGE_BYTES_MAX):
+                return place
+            entry = table.stored(key, self.namespace)
+            assert entry is not None, f"{key[:80]!r} has a place, and no record"
+            met, size, last = met + 1, size + len(entry.value), place
+            if table.if_alive(entry) is not None:
+                entry.value = b""
+                page.entries.append(entry)
+        return self.hi
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(body=(_PAGE.pack(self.lo, self.hi, self.limit),), namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "ListKeys":
+        reader.allow(EXTENDED)
+        lo, hi, limit = reader.unpack(_PAGE)
+        return ListKeys(lo, hi, limit, reader.namespace)

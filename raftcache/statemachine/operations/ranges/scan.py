@@ -1,0 +1,98 @@
+"""`Scan`: read a page of a range of keys."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import InvalidRequest, KeyTooLong
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_namespace, facts
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+
+_BOUNDED = 0x01
+_KEYS_ONLY = 0x02
+_COUNT_ONLY = 0x04
+_LIMITS = Struct(">QQ")
+"""Entries, bytes."""
+
+
+@dataclass(slots=True)
+class Scan(Operation):
+    """Read keys in `[lo, hi)`, ascending, at most `limit` entries and `bytes_max` bytes; `more` and `next_key` page on.
+
+    Result: `ScanResult`.
+    """
+
+    lo: bytes
+    hi: bytes | None = None
+    limit: int = 1000
+    bytes_max: int = 1 << 20
+    keys_only: bool = False
+    count_only: bool = False
+    namespace: int = DEFAULT_NAMESPACE
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        # One byte more than a key may have: `key + b"\0"` is how to start after a key.
+        longest = min(limits.key_bytes_max + 1, KEY_BYTES_CEILING)
+        for name, bound in (("lo", self.lo), ("hi", self.hi or b"")):
+            if len(bound) > longest:
+                raise KeyTooLong(
+                    f"`{name}` of the scan has {len(bound)} bytes; limits.key_bytes_max allows keys of "
+                    f"{limits.key_bytes_max}",
+                    metadata=facts("key_bytes_max", limits.key_bytes_max, len(bound)),
+                )
+        if not 1 <= self.limit <= limits.scan_entries_max:
+            raise InvalidRequest(
+                f"the scan's limit is {self.limit}; limits.scan_entries_max allows 1 to {limits.scan_entries_max}: "
+                f"ask for less and go on at `next_key`",
+                metadata=facts("scan_entries_max", limits.scan_entries_max, self.limit),
+            )
+        if not 1 <= self.bytes_max <= limits.scan_bytes_max:
+            raise InvalidRequest(
+                f"the scan's bytes_max is {self.bytes_max}; limits.scan_bytes_max allows 1 to "
+                f"{limits.scan_bytes_max}: ask for less and go on at `next_key`",
+                metadata=facts("scan_bytes_max", limits.scan_bytes_max, self.bytes_max),
+            )
+        check_namespace(self.namespace, internal=internal)
+        return SHARD_WIDE
+
+    def accesses(self) -> Sequence[Access]:
+        return (Access(self.lo, self.hi, reads=True, writes=False),)
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"")
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        return self.bytes_max
+
+    def encode(self, writer: FieldWriter) -> None:
+        flags = (_KEYS_ONLY if self.keys_only else 0) | (_COUNT_ONLY if self.count_only else 0)
+        writer.write(
+            self.lo,
+            self.hi or b"",
+            flags=flags if self.hi is None else flags | _BOUNDED,
+            body=(_LIMITS.pack(self.limit, self.bytes_max),),
+            namespace=self.namespace,
+        )
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Scan":
+        reader.allow(EXTENDED | KEY | VALUE | _BOUNDED | _KEYS_ONLY | _COUNT_ONLY)
+        limit, bytes_max = reader.unpack(_LIMITS)
+        lo, hi = reader.key_and_value()
+        found = reader.found
+        if hi and not found & _BOUNDED:
+            raise MalformedBytes(f"scan before {reader.at}: an end without the flag that announces it")
+        bound = hi if found & _BOUNDED else None
+        return Scan(lo, bound, limit, bytes_max, bool(found & _KEYS_ONLY), bool(found & _COUNT_ONLY), reader.namespace)

@@ -1,0 +1,187 @@
+"""`Transaction`: compare, then run one of two lists of operations, atomically."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from struct import Struct
+
+from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
+from raftcache.feature_level import BASE
+from raftcache.ids import Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.limits import TRANSACTION_REPLY_BYTES_CEILING, KvLimits, check_namespace, facts, shown
+from raftcache.statemachine.model.results import TransactionResult, value_bytes
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.operations.conditions import (
+    Conditions,
+    all_hold,
+    bytes_of,
+    encode_conditions,
+    read_conditions,
+)
+from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import (
+    REQUEST_OVERHEAD_BYTES,
+    Access,
+    KeyOperation,
+    KeyResult,
+    Operation,
+    read_operation,
+    write_operation,
+)
+from raftcache.statemachine.tables.write_set import Evaluation
+
+_COUNTS = Struct(">HH")
+"""Operations of `then` and of `otherwise`."""
+
+
+@dataclass(slots=True)
+class Transaction(Operation):
+    """If all `conditions` hold run `then`, else `otherwise`: atomically, at one revision. All keys lie in one slot.
+
+    Operations in a branch have no conditions of their own, and write different keys. Result: `TransactionResult`.
+    """
+
+    conditions: Conditions = ()
+    then: tuple[KeyOperation, ...] = ()
+    otherwise: tuple[KeyOperation, ...] = ()
+    namespace: int = DEFAULT_NAMESPACE
+
+    def feature_level(self) -> int:
+        return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        items_max = limits.transaction_operations_max
+        for name, count in (
+            ("conditions", len(self.conditions)),
+            ("then", len(self.then)),
+            ("otherwise", len(self.otherwise)),
+        ):
+            if count > items_max:
+                raise BatchTooLarge(
+                    f"`{name}` of the transaction has {count} items; limits.transaction_operations_max allows "
+                    f"{items_max}: split the transaction",
+                    metadata=facts("transaction_operations_max", items_max, count),
+                )
+        places: dict[Slot, bytes] = {}
+        """One key of each slot."""
+        size = 0
+        for condition in self.conditions:
+            condition.check(limits)
+            places.setdefault(slot_of(condition.key), condition.key)
+            size += len(condition.key) + len(condition.value)
+        for branch in (self.then, self.otherwise):
+            size += self._check_branch(branch, places, limits, internal=internal)
+        if size > limits.transaction_bytes_max:
+            raise BatchTooLarge(
+                f"the transaction's keys and values have {size} bytes; limits.transaction_bytes_max allows "
+                f"{limits.transaction_bytes_max}: split the transaction",
+                metadata=facts("transaction_bytes_max", limits.transaction_bytes_max, size),
+            )
+        if not places:
+            raise InvalidRequest("the transaction names no key: give it a condition or an operation")
+        check_namespace(self.namespace, internal=internal)
+        if self.namespace == SYSTEM_NAMESPACE:
+            return SHARD_WIDE
+        if len(places) > 1:
+            raise _cross_slot(*list(places.items())[:2])
+        return next(iter(places))
+
+    def _check_branch(
+        self, branch: Sequence[KeyOperation], places: dict[Slot, bytes], limits: KvLimits, *, internal: bool
+    ) -> int:
+        """Check one branch, note where its keys lie, return the bytes of its keys and values."""
+        size = 0
+        written: dict[bytes, None] = {}
+        for operation in branch:
+            key = operation.key
+            if operation.namespace != self.namespace:
+                raise InvalidRequest(
+                    f"the operation on {shown(key)} is in namespace {operation.namespace}, its transaction in "
+                    f"{self.namespace}"
+                )
+            places.setdefault(operation.check(limits, internal=internal), key)
+            if operation.has_conditions():
+                raise InvalidRequest(
+                    f"the operation on {shown(key)} inside a transaction has conditions of its own, or bounds: move them to the "
+                    f"transaction's conditions"
+                )
+            # Without conditions an operation is its keys and values.
+            size += operation.request_bytes() - REQUEST_OVERHEAD_BYTES
+            if operation.writes():
+                # As in etcd: with two writes of one key, one revision could not tell which of them it means.
+                if key in written:
+                    raise InvalidRequest(
+                        f"the key {shown(key)} is written twice in one branch of the transaction: keep the last write only"
+                    )
+                written[key] = None
+        return size
+
+    def accesses(self) -> Sequence[Access]:
+        accesses = [Access(each.key, each.key + b"\0", reads=True, writes=False) for each in self.conditions]
+        for operation in self.then + self.otherwise:
+            accesses += operation.accesses()
+        return accesses
+
+    def request_bytes(self) -> int:
+        size = REQUEST_OVERHEAD_BYTES + bytes_of(self.conditions)
+        for operation in self.then + self.otherwise:
+            size += operation.request_bytes()
+        return size
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        branches = (self.then, self.otherwise)
+        size = max(sum([operation.reply_bytes_max(value_bytes_max) for operation in branch]) for branch in branches)
+        return min(size, TRANSACTION_REPLY_BYTES_CEILING)
+
+    def evaluate(self, state: Evaluation) -> TransactionResult:
+        """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
+        succeeded = all_hold(self.conditions, state)
+        results: list[KeyResult] = []
+        reply_bytes = 0
+        for operation in self.then if succeeded else self.otherwise:
+            result = operation.evaluate(state)
+            reply_bytes += value_bytes(result)
+            if reply_bytes > TRANSACTION_REPLY_BYTES_CEILING:
+                raise BatchTooLarge(
+                    f"the transaction's results have more than {TRANSACTION_REPLY_BYTES_CEILING} bytes; read less in it"
+                )
+            results.append(result)
+        # All of it happens at one revision, and only now is it known whether that is a new one.
+        for result in results:
+            result.revision = state.revision_after
+        return TransactionResult(state.revision_after, succeeded, list(results))
+
+    def encode(self, writer: FieldWriter) -> None:
+        counts = _COUNTS.pack(len(self.then), len(self.otherwise))
+        conditions = encode_conditions(self.conditions)
+        writer.write(body=(counts,), conditions=conditions, namespace=self.namespace)
+        inner = FieldWriter(writer.parts)
+        for operation in self.then + self.otherwise:
+            write_operation(inner, operation)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Transaction":
+        reader.allow(STAMPED | EXTENDED | CONDITIONED)
+        conditions = read_conditions(reader)
+        then_count, otherwise_count = reader.unpack(_COUNTS)
+        operations: list[KeyOperation] = []
+        for _ in range(then_count + otherwise_count):
+            inner = FieldReader(reader.data, reader.at)
+            operation = read_operation(inner, KeyOperation)
+            if inner.slot != SHARD_WIDE or inner.stamp is not None:
+                raise MalformedBytes(f"operation before {inner.at}: slot or stamp of its own inside a transaction")
+            assert isinstance(operation, KeyOperation), type(operation)
+            operations.append(operation)
+            reader.at = inner.at
+        then, otherwise = tuple(operations[:then_count]), tuple(operations[then_count:])
+        return Transaction(conditions, then, otherwise, reader.namespace)
+
+
+def _cross_slot(one: tuple[Slot, bytes], other: tuple[Slot, bytes]) -> CrossSlot:
+    (slot, key), (other_slot, other_key) = one, other
+    return CrossSlot(
+        f"the transaction's keys {shown(key)} (slot {slot}) and {shown(other_key)} (slot {other_slot}) lie in two slots, "
+        f"and a transaction stays in one: give its keys a common part in braces, which alone then decides the slot, such "
+        f"as {{user1}}name and {{user1}}mail",
+        metadata={"slot": str(slot), "other_slot": str(other_slot)},
+    )

@@ -1,0 +1,66 @@
+"""One page of a scan over a shard's keys.
+
+Rules of this file: every record is verified, even if only keys or their number are asked for, and so is that no key is
+missing; a page has at least one entry, or has passed over expired keys, so that paging always makes progress.
+"""
+
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    SYSTEM_NAMESPACE,
+    data_prefix,
+    decode_record,
+)
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
+
+EXPIRED_KEYS_MAX = 2048
+"""A page ends after so many expired keys, a few milliseconds: a million may wait for their removal."""
+UNSHOWN_BYTES_MAX = 8 << 20
+"""A page also ends after so many bytes of values that it verifies and does not show: those of expired keys, and all values if only
+keys or their number are asked for."""
+
+
+def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
+    """Read keys in `[lo, hi)` of the namespace, up to the operation's limits or this node's, whichever is less.
+
+    Raises: `Corruption`, `UnsupportedVersion`.
+    """
+    prefix = data_prefix(operation.namespace)
+    skips_foreign = keys.has_foreign and operation.namespace != SYSTEM_NAMESPACE
+    # The end of the namespace is the next one's prefix.
+    end = data_prefix(operation.namespace + 1) if operation.hi is None else prefix + operation.hi
+    entries_max = max(1, min(operation.limit, limits.scan_entries_max))
+    bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
+    entries: list[KeyEntry] = []
+    met: list[bytes] = []
+    count = size = expired = unshown_bytes = 0
+    begin = prefix + operation.lo
+    for record_key, record in keys.records.scan(begin, end):
+        key = record_key[DATA_PREFIX_BYTES:]
+        entry = None
+        if count < entries_max and (not skips_foreign or keys.owned[slot_of(key)]):
+            entry = keys.if_alive(decode_record(record_key, record))
+            keys.work_bytes += RECORD_WORK_BYTES + len(record)
+            if entry is None or operation.keys_only or operation.count_only:
+                unshown_bytes += len(record)
+            if entry is None:
+                expired += 1
+            elif not operation.count_only:
+                size += len(key) if operation.keys_only else len(key) + len(entry.value)
+        tired = expired > EXPIRED_KEYS_MAX or (len(met) > 0 and unshown_bytes > UNSHOWN_BYTES_MAX)
+        if count >= entries_max or (count and size > bytes_max) or tired:
+            keys.fingerprints.check_range(begin, record_key, met)
+            return ScanResult(keys.revision, entries, count, True, key)
+        met.append(record_key)
+        if entry is None:
+            continue
+        count += 1
+        if operation.count_only:
+            continue
+        if operation.keys_only:
+            entry.value = b""
+        entries.append(entry)
+    keys.fingerprints.check_range(begin, end, met)
+    return ScanResult(keys.revision, entries, count)

@@ -1,0 +1,483 @@
+"""The keys of one shard: the only place that reads and writes their records.
+
+Rules of this file:
+- `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
+  that prove absence, the usage of namespaces, the expiry index, the rankings, the orders by slot, the members of leases, and the list of changes for subscribers (`changes.py`);
+- an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
+- no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
+
+Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it jump.
+"""
+
+from collections.abc import Iterator, Sequence
+from struct import Struct
+from typing import Final
+
+from xxhash import xxh3_64_digest
+
+from raftcache.ids import Revision, Slot
+from raftcache.statemachine.indexes.eviction_policy import Ranking
+from raftcache.statemachine.indexes.expiry import ExpiryIndex
+from raftcache.statemachine.indexes.fingerprints import Fingerprints
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotOrder
+from raftcache.statemachine.model.footprint import footprint, record_footprint
+from raftcache.statemachine.model.layout import (
+    DEFAULT_NAMESPACE,
+    DEFAULT_PREFIX,
+    LARGE_RECORD_BYTES,
+    MORTAL,
+    RECORD_BYTES_MIN,
+    RECORD_HEAD,
+    RECORD_VERSION,
+    damaged,
+    data_prefix,
+    decode_record,
+    encode_lifetime,
+    expiry_of,
+    hash_of,
+    is_sealed,
+    lease_of,
+    seal,
+)
+from raftcache.statemachine.model.limits import UPKEEP_RECORD_BYTES_MAX
+from raftcache.statemachine.model.results import Failure, KeyEntry
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.ttl import FOREVER, Lifetime
+from raftcache.statemachine.tables import leases
+from raftcache.statemachine.tables.changes import ChangeKind, Changes
+from raftcache.statemachine.tables.meta import Usage
+from raftcache.statemachine.tables.namespaces import Eviction, Namespaces
+from raftcache.statemachine.tables.state_hash import StateHash
+
+RECORD_WORK_BYTES: Final = 1 << 10
+"""What looking up or replacing a record counts for in `KeyTable.work_bytes`, beside its size: about a microsecond or two."""
+NO_PAUSE: Final = 1 << 60
+"""A value that `KeyTable.work_bytes` never reaches."""
+
+_ALL_SLOTS: Final = b"\1" * SLOT_COUNT
+_digest: Final = xxh3_64_digest
+"""Looked up once, as are the next: a node spends most of its CPU time in this file."""
+_pack_head: Final = RECORD_HEAD.pack
+_unpack_head: Final = RECORD_HEAD.unpack_from
+_pack_next_head: Final = Struct(">BB8sQQ").pack
+_unpack_past: Final = Struct(">2x8s8xQ").unpack_from
+"""`RECORD_HEAD` for an overwrite, which needs only the version as a number."""
+
+
+class KeyTable:
+    """See the module."""
+
+    def __init__(self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, Usage]) -> None:
+        self.records = records
+        self.hashes = hashes
+        self.fingerprints = Fingerprints(records)
+        self.revision = revision
+        """Of the last write."""
+        self.compacted = Revision(0)
+        """The revision to which a restore has jumped since the state was loaded. No list of changes leads across it."""
+        self.usage = usage
+        """By namespace."""
+        self.namespaces = Namespaces(usage)
+        self.namespaces.load(records.stored)
+        mortal = [namespace for namespace, used in usage.items() if used.expiring]
+        self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != leases.LEASES))
+        self.expiring = sum([used.expiring for used in usage.values()])
+        """Keys with a TTL, of all namespaces."""
+        self.rankings: dict[int, Ranking] = {}
+        """By namespace, of those that evict by use. The node adds and removes them."""
+        self.hits: dict[int, list[bytes]] = {}
+        """Their keys that were read outside the log. The node takes them, and tells the other replicas."""
+        self.slot_orders: dict[int, SlotOrder] = {}
+        """By namespace, of those that are being scanned by slot."""
+        self.clock_ms = 0
+        """Shard time, as of the last entry."""
+        self.time_of_day_ms = 0
+        """The earliest that it can be, by the entry that is being applied."""
+        self.ahead_ms = 0
+        """During a read: how far shard time has gone on since `clock_ms`, by the reader's estimate. 0 during an apply."""
+        self.hid_early = False
+        """Whether that read has missed a key which is expired by the estimate only."""
+        self.changed_locks: dict[bytes, None] = {}
+        """Names of the locks whose queues have changed. The machine's owner clears it."""
+        self.owned = _ALL_SLOTS
+        """One byte per slot: 1 where the shard owns it."""
+        self.has_foreign = False
+        """Whether there are records in slots that the shard does not own, which scans must skip."""
+        self.changes: Changes | None = None
+        """Those of the entry that is being applied; None while nobody wants them."""
+        self.work_bytes = 0
+        """A running total of the bytes of records that were read or written, with `RECORD_WORK_BYTES` for each. A MiB of it takes
+        about a millisecond. It says when to pause between two commands, and decides no state."""
+        self.rest: Iterator[None] | None = None
+        """Work that the current command has left to the machine, which may pause wherever it yields. Only the end of leases has any."""
+        self._expired_leases: dict[int, None] = {}
+        """The expired leases whose keys the current command has overwritten."""
+        self.audited_to = b""
+        self.audited_sum = 0
+        """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
+
+    def own(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
+        """From here on the shard owns the slots `[lo, hi)` of each range."""
+        owned = bytearray(SLOT_COUNT)
+        for lo, hi in ranges:
+            owned[lo:hi] = b"\1" * (hi - lo)
+        self.owned = bytes(owned)
+        self.has_foreign = any(not owned[slot] for slot in self.hashes.counts())
+
+    def forget_unused(self) -> None:
+        """Once a tick: frees the memory of finished scans and of purged namespaces. Changes no state."""
+        for namespace, order in list(self.slot_orders.items()):
+            order.idle_ticks += 1
+            if order.idle_ticks > IDLE_TICKS_MAX:
+                del self.slot_orders[namespace]
+        for namespace, used in list(self.usage.items()):
+            if not used.keys and self.namespaces.is_dropped(namespace):
+                del self.usage[namespace]
+                self.expiries.forget(namespace)
+
+    # --- Reading ------------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes, namespace: int = DEFAULT_NAMESPACE) -> KeyEntry | None:
+        """The key, unless it is absent or expired. Raises: `Corruption`, also where the records hide a key; `UnsupportedVersion`."""
+        entry = self.stored(key, namespace)
+        return None if entry is None else self.if_alive(entry)
+
+    def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
+        """The key, even if it is expired. Raises: as `get`."""
+        record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
+        record = self.records.get(record_key)
+        self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
+        if record is None:
+            self.fingerprints.check_absent(record_key)
+            return None
+        return decode_record(record_key, record)
+
+    def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
+        """The entry with its remaining time; None if it is expired, or its lease is."""
+        if entry.lease and not leases.lives(self, entry.lease):
+            return None
+        if entry.expiry_ms:
+            entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
+            if self.has_passed(entry.expiry_ms):
+                return None
+        return entry
+
+    def has_passed(self, expiry_ms: int) -> bool:
+        """Returns whether a key with this expiry, in shard time, is expired for the current read or command."""
+        passed = expiry_ms <= self.clock_ms + self.ahead_ms
+        if passed and expiry_ms > self.clock_ms:
+            self.hid_early = True
+        return passed
+
+    def is_expired(self, key: bytes, namespace: int) -> bool:
+        """Whether the key is expired and not removed yet. Raises: as `get`."""
+        entry = self.stored(key, namespace)
+        return entry is not None and self.if_alive(entry) is None
+
+    def within_one_step(self, keys: list[bytes], namespace: int) -> list[bytes]:
+        """Returns the leading `keys`, without duplicates, up to and including the one at which their stored records
+        reach `UPKEEP_RECORD_BYTES_MAX` bytes.
+        """
+        prefix, size = data_prefix(namespace), 0
+        first: list[bytes] = []
+        for key in dict.fromkeys(keys):
+            if size >= UPKEEP_RECORD_BYTES_MAX:
+                break
+            size += len(self.records.get(prefix + key) or b"")
+            first.append(key)
+        return first
+
+    def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
+        """Of a key that is written now; 0: the write names no TTL, and gets its namespace's default."""
+        if not ttl_ms and (share := self.namespaces.shares.get(namespace)) is not None:
+            ttl_ms = share.namespace.default_ttl_ms
+        return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
+
+    # --- Quotas -------------------------------------------------------------------------------------------------------
+
+    def over_quota(self, writes: dict[bytes, bytes | None], namespace: int) -> Failure | None:
+        """The refusal of writes that go together, if their namespace has no room for them. Raises: as `get`."""
+        if namespace not in self.namespaces.limited:
+            return None
+        prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
+        for key, value in writes.items():
+            old = self._verified(prefix + key)
+            if old is None:
+                self.fingerprints.check_absent(prefix + key)
+            before = 0 if old is None else record_footprint(len(key), old)
+            after = 0 if value is None else footprint(len(key), len(value))
+            if after > max(before, self.namespaces.shares[namespace].namespace.bytes_max):
+                return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
+            added_bytes += after - before
+            added_keys += int(old is None) - int(value is None)
+        if self.namespaces.admit(namespace, added_bytes=added_bytes, added_keys=added_keys):
+            return None
+        return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
+
+    def takes_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
+        """Whether the namespace exists and has room for these puts even if every key is new. Reads no record."""
+        if namespace not in self.namespaces.limited:
+            return namespace in self.namespaces.shares
+        size = 0
+        for position, key in enumerate(keys):
+            size += footprint(len(key), len(values[position]))
+        return self.namespaces.admit(namespace, added_bytes=size, added_keys=len(keys))
+
+    # --- Eviction -----------------------------------------------------------------------------------------------------
+
+    def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
+        """The key was read: by every replica, if that was `in_log`."""
+        ranking = self.rankings.get(namespace)
+        if ranking is not None and not entry.lease:
+            ranking.written(entry.key)
+            if not in_log:
+                self.hits.setdefault(namespace, []).append(entry.key)
+
+    def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
+        """Remove keys, in order and at one revision, until the namespace fits into its share. Raises: as `get`.
+
+        A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one. So do the keys
+        after the first `UPKEEP_RECORD_BYTES_MAX` of records.
+        """
+        prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
+        needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
+        share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
+        read_bytes = 0
+        for key in keys:
+            fits = used.keys <= share.keys_max and used.record_bytes <= share.bytes_max
+            if fits or read_bytes >= UPKEEP_RECORD_BYTES_MAX:
+                return
+            record_key = prefix + key
+            old = self._verified(record_key)
+            if old is None:
+                self.fingerprints.check_absent(record_key)
+                continue
+            read_bytes += len(old)
+            expiry_ms = expiry_of(old)
+            if _unpack_head(old)[3] <= chosen_at and not lease_of(old) and (expiry_ms or not needs_ttl):
+                self.revision = revision
+                kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
+                self._replace(kind, namespace, key, record_key, slot_of(key), old, None)
+                size = record_footprint(len(key), old)
+                if size > share.bytes_max or not share.keys_max:
+                    # Shares follow what is held, and such a key is never held long enough.
+                    self.namespaces.activity[namespace].want(size=size, keys=1, now_ms=self.clock_ms)
+
+    # --- Writing ------------------------------------------------------------------------------------------------------
+
+    def put(
+        self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot], pause_at: int
+    ) -> int:
+        """Writes unconditional puts that share one TTL, each at its own revision, and returns how many it wrote.
+
+        It returns early once the work counter `work_bytes` has reached `pause_at`, or after a put has found an expired
+        lease, which the caller must first end by running `rest`. Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
+        return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
+
+    def write(
+        self,
+        keys: list[bytes],
+        values: Sequence[bytes | None],
+        namespace: int = DEFAULT_NAMESPACE,
+        *,
+        lifetimes: list[Lifetime],
+        together: bool = False,
+        slots: list[Slot] | None = None,
+        pause_at: int = NO_PAUSE,
+    ) -> int:
+        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes the key, which must be
+        there.
+
+        With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
+        call returns early in two cases: the work counter `work_bytes` has reached `pause_at`, or a write has found an
+        expired lease, which the caller must first end by running `rest`.
+
+        `slots` are the slots of the keys, if they are known. The shard must own them.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
+        lifetime, flags, after_head = FOREVER, 0, b""
+        revision: int = self.revision + 1
+        record_keys = [prefix + key for key in keys]
+        if slots is None:
+            slots = [slot_of(key) for key in keys]
+        if len(keys) > 1:
+            self.records.prefetch(record_keys)
+            self.hashes.prefetch(slots)
+        for position, key in enumerate(keys):
+            slot = slots[position]
+            self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
+            record_key, value = record_keys[position], values[position]
+            old = self._verified(record_key)
+            if value is None:
+                self._replace(ChangeKind.DELETED, namespace, key, record_key, slot, old, None)
+            else:
+                if lifetimes[position] is not lifetime:
+                    lifetime = lifetimes[position]
+                    flags, after_head = encode_lifetime(lifetime)
+                if old is not None and old[1] and self._ends_first(key, namespace, old):
+                    old = None
+                if old is None:
+                    head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
+                else:
+                    created, writes = _unpack_past(old)
+                    head = _pack_next_head(RECORD_VERSION, flags, created, revision, writes + 1)
+                body = head + after_head + value if flags else head + value
+                if len(body) < LARGE_RECORD_BYTES:
+                    record = body + _digest(record_key + body, len(record_key))
+                else:
+                    record = seal(record_key, body)
+                self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
+            if not together:
+                if self.work_bytes >= pause_at or self.rest is not None:
+                    return position + 1
+                revision += 1
+        return len(keys)
+
+    def _ends_first(self, key: bytes, namespace: int, record: bytes) -> bool:
+        """Removes a key that is about to be overwritten if it is expired, and returns whether it was.
+
+        The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `rest`.
+        """
+        lease = lease_of(record)
+        if lease and not leases.lives(self, lease):
+            self._expired_leases[lease] = None
+            self.rest = self._end_expired_leases()
+        elif not 0 < expiry_of(record) <= self.clock_ms:
+            return False
+        self.discard(key, namespace, ChangeKind.EXPIRED)
+        return True
+
+    def _end_expired_leases(self) -> Iterator[None]:
+        for lease in self._expired_leases:
+            yield from leases.end(self, lease, ChangeKind.EXPIRED)
+        self._expired_leases.clear()
+
+    def next_revision(self) -> None:
+        """Begins a revision, for `note` and `discard`."""
+        self.revision = Revision(self.revision + 1)
+
+    def note(self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1) -> None:
+        """Write a record of the shard's own, or of a backup, at the present revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        flags, after_head = encode_lifetime(lifetime)
+        record = seal(
+            record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
+        )
+        self._replace(ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified(record_key), record)
+
+    def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
+        """Remove a stored key, at the present revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
+
+    def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
+        """Remove keys at one revision, whatever their slots. Each must be stored, and named once. Raises: as `get`."""
+        if keys:
+            self.revision = Revision(self.revision + 1)
+        prefix = data_prefix(namespace)
+        for key in keys:
+            record_key = prefix + key
+            self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
+
+    def retime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+        """Give a stored key another lifetime, without a revision. Raises: as `get`."""
+        record_key = data_prefix(namespace) + key
+        old = self.records.get(record_key)
+        assert old is not None, f"{key[:80]!r} gets a lifetime, and is not there"
+        entry = decode_record(record_key, old)
+        flags, after_head = encode_lifetime(lifetime)
+        head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
+        record = seal(record_key, head + after_head + entry.value)
+        self._replace(ChangeKind.RETIMED, namespace, key, record_key, slot_of(key), old, record)
+
+    def _verified(self, record_key: bytes) -> bytes | None:
+        """The record that a write replaces. Raises: as `get`."""
+        old = self.records.active.get(record_key)
+        if old is None:
+            old = self.records.below(record_key)
+            if old is not None:
+                self.work_bytes += len(old)
+                if len(old) < RECORD_BYTES_MIN or not is_sealed(record_key, old):
+                    raise damaged(record_key, old)
+                if old[0] != RECORD_VERSION or old[1] > MORTAL:
+                    decode_record(record_key, old)  # Raises for a newer release's record.
+        return old
+
+    def _replace(
+        self,
+        kind: ChangeKind,
+        namespace: int,
+        key: bytes,
+        record_key: bytes,
+        slot: int,
+        old: bytes | None,
+        new: bytes | None,
+    ) -> None:
+        """Replace the verified record `old` by `new`; None: absent."""
+        tally = self.hashes.touch(slot)
+        used = self.usage.get(namespace)
+        if used is None:
+            used = self.usage[namespace] = Usage()
+        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
+        if old is None:
+            assert new is not None, f"{key[:80]!r} is removed, and was not there"
+            self.fingerprints.add(record_key)
+            added = 1
+        else:
+            tally.subtract(old)
+            used.record_bytes -= record_footprint(len(key), old)
+            if old[1]:
+                old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
+        if new is None:
+            self.fingerprints.remove(record_key)
+            added = -1
+            if (activity := self.namespaces.activity.get(namespace)) is not None:
+                activity.evictions += kind is ChangeKind.EVICTED
+                activity.expirations += kind is ChangeKind.EXPIRED
+        else:
+            tally.add(new)
+            used.record_bytes += record_footprint(len(key), new)
+            if new[1]:
+                new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
+        if self.audited_to and record_key < self.audited_to:
+            self.audited_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
+        self.records.set(record_key, new)
+        self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
+        if added:
+            used.keys += added
+            if namespace in self.slot_orders:
+                self.slot_orders[namespace].note(key, exists=added > 0)
+        if old_expiry_ms != new_expiry_ms:
+            self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if new_expiry_ms and new_lease:
+            self.expiries.leased[namespace, key] = new_expiry_ms
+        elif old_expiry_ms and self.expiries.leased:
+            self.expiries.leased.pop((namespace, key), None)
+        if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
+            if new is None or new_lease:
+                ranking.discard(key)
+            else:
+                ranking.written(key)
+        if old_lease != new_lease:
+            leases.move(self, (namespace, key), old=old_lease, new=new_lease)
+        # Lists of members are long, and change with each of their keys.
+        if self.changes is not None and namespace != leases.MEMBERS:
+            self.changes.add(kind, namespace, key, self.revision, old, new)
+
+    def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
+        order = self.expiries.of(namespace)
+        if old_ms:
+            order.discard(old_ms, key)
+        else:
+            self.expiries.added += 1
+        if new_ms:
+            order.add(new_ms, key)
+        if not (old_ms and new_ms):
+            added = 1 if new_ms else -1
+            self.usage[namespace].expiring += added
+            self.expiring += added

@@ -1,0 +1,273 @@
+"""The records of the machine's own state: how far it has applied, what it owns, who its members are.
+
+    M state           positions, clock, counts and sums; written at every flush
+    M ownership       shard, epoch, slot ranges; written when they change
+    M configuration   the group's members, opaque here; written when they change
+    M sessions        the limits of sessions, which decide state; written once, at creation
+    M inventory       time of day, and what each namespace holds; written at every flush
+    M namespaces      their settings and this shard's shares (`namespaces.py`); at every flush once there are any
+
+Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
+`Machine.create` writes all but the last.
+"""
+
+from dataclasses import dataclass
+from struct import Struct
+from struct import error as struct_error
+
+from raftcache.errors import Corruption
+from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.statemachine.model.footprint import record_footprint
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    RECORD_BYTES_MIN,
+    TABLE_DATA,
+    TABLE_META,
+    damaged,
+    expiry_of,
+    namespace_of,
+    newer,
+    seal,
+    table_end,
+    unseal,
+)
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_hash import HASH_BYTES
+
+META_VERSION = 1
+
+STATE_KEY = TABLE_META + b"state"
+OWNERSHIP_KEY = TABLE_META + b"ownership"
+CONFIGURATION_KEY = TABLE_META + b"configuration"
+SESSIONS_KEY = TABLE_META + b"sessions"
+INVENTORY_KEY = TABLE_META + b"inventory"
+NAMESPACES_KEY = TABLE_META + b"namespaces"
+META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
+
+_STATE = Struct(">BBQQQQQ16sQQ16s")
+_OWNERSHIP = Struct(">BQQH")
+_RANGE = Struct(">HH")
+_CONFIGURATION = Struct(">BQQ")
+_SESSIONS = Struct(">BIQQI")
+_INVENTORY = Struct(">BQ")
+_USAGE = Struct(">IQQQ")
+
+
+@dataclass(slots=True, kw_only=True)
+class State:
+    """`M state`."""
+
+    complete: bool
+    """Whether hashes and sessions were flushed with it. If not, only a replica that goes on living may use it."""
+    applied_index: Index
+    applied_term: Term
+    revision: Revision
+    clock_ms: int
+    """Shard time. Invariant: never goes back."""
+    record_count: int
+    state_hash: int
+    session_number: int
+    """The number in the id of the newest session that the shard has opened; 0 before the first."""
+    session_count: int
+    session_hash: int
+    """Sum modulo 2^128 of the hashes of the session records. 0 and meaningless where not `complete`."""
+
+    def store(self, records: Records) -> None:
+        body = _STATE.pack(
+            META_VERSION,
+            self.complete,
+            self.applied_index,
+            self.applied_term,
+            self.revision,
+            self.clock_ms,
+            self.record_count,
+            self.state_hash.to_bytes(HASH_BYTES, "big"),
+            self.session_number,
+            self.session_count,
+            self.session_hash.to_bytes(HASH_BYTES, "big"),
+        )
+        records.put(STATE_KEY, seal(STATE_KEY, body))
+
+    @staticmethod
+    def load(records: Records) -> "State":
+        body = load_body(records, STATE_KEY)
+        try:
+            _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
+                _STATE.unpack(body)
+            )
+        except struct_error as error:
+            raise damaged(STATE_KEY, body, f"is no state: {error}") from error
+        return State(
+            complete=bool(complete),
+            applied_index=Index(index),
+            applied_term=Term(term),
+            revision=Revision(revision),
+            clock_ms=clock_ms,
+            record_count=count,
+            state_hash=int.from_bytes(digest, "big"),
+            session_number=number,
+            session_count=sessions,
+            session_hash=int.from_bytes(session_digest, "big"),
+        )
+
+
+@dataclass(slots=True)
+class Ownership:
+    """`M ownership`: the slot ranges `[lo, hi)` that the shard owns, as of a catalog epoch."""
+
+    shard: ShardId
+    epoch: int
+    ranges: tuple[tuple[Slot, Slot], ...]
+
+    def store(self, records: Records) -> None:
+        parts = [_OWNERSHIP.pack(META_VERSION, self.shard, self.epoch, len(self.ranges))]
+        parts += [_RANGE.pack(lo, hi) for lo, hi in self.ranges]
+        records.put(OWNERSHIP_KEY, seal(OWNERSHIP_KEY, b"".join(parts)))
+
+    @staticmethod
+    def load(records: Records) -> "Ownership":
+        body = load_body(records, OWNERSHIP_KEY)
+        try:
+            _, shard, epoch, count = _OWNERSHIP.unpack_from(body)
+            pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size :]))
+        except struct_error as error:
+            raise damaged(OWNERSHIP_KEY, body, f"is no ownership: {error}") from error
+        if len(pairs) != count:
+            raise damaged(OWNERSHIP_KEY, body, f"has {len(pairs)} ranges and claims {count}")
+        return Ownership(ShardId(shard), epoch, tuple((Slot(lo), Slot(hi)) for lo, hi in pairs))
+
+
+@dataclass(slots=True)
+class StoredConfiguration:
+    """`M configuration`: the newest applied configuration of the group, in the bytes of its log entry."""
+
+    index: Index
+    term: Term
+    data: bytes
+
+    def store(self, records: Records) -> None:
+        body = _CONFIGURATION.pack(META_VERSION, self.index, self.term) + self.data
+        records.put(CONFIGURATION_KEY, seal(CONFIGURATION_KEY, body))
+
+    @staticmethod
+    def load(records: Records) -> "StoredConfiguration":
+        body = load_body(records, CONFIGURATION_KEY)
+        try:
+            _, index, term = _CONFIGURATION.unpack_from(body)
+        except struct_error as error:
+            raise damaged(CONFIGURATION_KEY, body, f"is no configuration: {error}") from error
+        return StoredConfiguration(Index(index), Term(term), body[_CONFIGURATION.size :])
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class SessionLimits:
+    """`M sessions`: the limits of sessions. They decide which command is refused, so all replicas must have the same."""
+
+    window: int
+    reply_bytes_max: int
+    reply_bytes_total_max: int
+    sessions_max: int
+
+    @staticmethod
+    def of(limits: KvLimits) -> "SessionLimits":
+        return SessionLimits(
+            window=limits.session_window,
+            reply_bytes_max=limits.session_reply_bytes_max,
+            reply_bytes_total_max=limits.session_reply_bytes_total_max,
+            sessions_max=limits.sessions_max,
+        )
+
+    def store(self, records: Records) -> None:
+        body = _SESSIONS.pack(
+            META_VERSION, self.window, self.reply_bytes_max, self.reply_bytes_total_max, self.sessions_max
+        )
+        records.put(SESSIONS_KEY, seal(SESSIONS_KEY, body))
+
+    @staticmethod
+    def load(records: Records) -> "SessionLimits":
+        body = load_body(records, SESSIONS_KEY)
+        try:
+            _, window, reply_bytes_max, reply_bytes_total_max, sessions_max = _SESSIONS.unpack(body)
+        except struct_error as error:
+            raise damaged(SESSIONS_KEY, body, f"has no session limits: {error}") from error
+        return SessionLimits(
+            window=window,
+            reply_bytes_max=reply_bytes_max,
+            reply_bytes_total_max=reply_bytes_total_max,
+            sessions_max=sessions_max,
+        )
+
+
+@dataclass(slots=True)
+class Usage:
+    """What one namespace holds in a shard. Expired keys count until they are removed."""
+
+    keys: int = 0
+    record_bytes: int = 0
+    """What they count for: the sum of their `footprint`."""
+    expiring: int = 0
+    """Keys with a TTL."""
+
+    def keys_within(self, bytes_max: int) -> int:
+        """How many keys of the average size take `bytes_max`; one at least."""
+        return max(1, bytes_max * self.keys // max(1, self.record_bytes))
+
+
+@dataclass(slots=True)
+class Inventory:
+    """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
+
+    time_of_day_ms: int
+    """The latest that it can have been at `State.clock_ms`; 0: no entry has told it yet."""
+    usage: dict[int, Usage]
+    """By namespace."""
+
+    def encode(self) -> bytes:
+        parts = [_INVENTORY.pack(META_VERSION, self.time_of_day_ms)]
+        for namespace, used in sorted(self.usage.items()):
+            if used.keys:
+                parts.append(_USAGE.pack(namespace, used.keys, used.record_bytes, used.expiring))
+        return b"".join(parts)
+
+    def store(self, records: Records) -> None:
+        records.put(INVENTORY_KEY, seal(INVENTORY_KEY, self.encode()))
+
+    @staticmethod
+    def load(records: Records) -> "Inventory":
+        body = load_body(records, INVENTORY_KEY)
+        try:
+            usage = {row[0]: Usage(*row[1:]) for row in _USAGE.iter_unpack(body[_INVENTORY.size :])}
+            return Inventory(_INVENTORY.unpack_from(body)[1], usage)
+        except struct_error as error:
+            raise damaged(INVENTORY_KEY, body, f"is no inventory: {error}") from error
+
+
+def count_usage(records: Records) -> dict[int, Usage]:
+    """By reading all records: half a second for a million."""
+    usage: dict[int, Usage] = {}
+    prefix, used = TABLE_META, Usage()
+    for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+        if not record_key.startswith(prefix):
+            prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), Usage())
+        used.keys += 1
+        if len(record) >= RECORD_BYTES_MIN:
+            used.record_bytes += record_footprint(len(record_key) - DATA_PREFIX_BYTES, record)
+            used.expiring += expiry_of(record) > 0
+    return usage
+
+
+def load_body(records: Records, key: bytes) -> bytes:
+    """The verified body of a record of this table. Raises: `Corruption`, `UnsupportedVersion`."""
+    record = records.get(key)
+    if record is None:
+        raise Corruption(
+            f"the live state has no record {key!r}: it is not a shard's state, or lost part of it; discard it and "
+            f"rebuild it from checkpoint and log, or from the peers"
+        )
+    body = unseal(key, record)
+    if body[0] > META_VERSION:
+        raise newer(f"the record {key!r}", found=body[0], known=META_VERSION)
+    if body[0] != META_VERSION:
+        raise damaged(key, record, f"has version {body[0]}, which no release wrote")
+    return body

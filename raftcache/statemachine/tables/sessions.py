@@ -1,0 +1,534 @@
+"""Client sessions: a write that is sent twice is applied once, and answered twice with the same reply.
+
+A client opens a session in a shard and numbers its writes there from 1. Each write says which is the first number whose
+reply the client has *not* received; every reply below it is forgotten, every reply from it on is kept. A number that
+has a reply gets that reply again, at its old revision; a number below the first unacknowledged one, or `window` or more
+above it, is refused. Numbers inside the window may arrive in any order: clients pipeline. (Thesis §6.3.)
+
+Rules of this file:
+- everything here is a function of the log: ids, order, evictions. No clock; a session ends when the client closes it,
+  or when it is the least recently used and there are too many, or too many bytes of replies, in the shard;
+- an id names its shard, and is never given out again. A stamp with another shard's id finds no session, and changes nothing;
+- a session that is gone is *gone*: its commands get SESSION_EXPIRED, and are never applied as if they were new;
+- refusals are kept like any other reply. Otherwise a late duplicate could be applied after the client has read that the
+  command was refused. Two are not kept: refusals by the session itself, which change nothing, and WRONG_SHARD, after which
+  the client turns to another shard;
+- the rules above decide state and cannot change. A leader avoids their bad choices by closing sessions in time, with a
+  command like any other: see `to_close`;
+- sessions live in memory. Those touched go to records at a complete flush, and a record depends on the log alone, not
+  on when flushes were.
+
+Caveat: of a kept failure only the reason is stored. Messages may change between releases, and the stored state may not.
+"""
+
+from dataclasses import dataclass, field
+from itertools import islice
+from struct import Struct
+from struct import error as struct_error
+from typing import TypeGuard
+
+from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
+from raftcache.ids import Index, Revision, ShardId
+from raftcache.statemachine.model.layout import (
+    TABLE_SESSIONS,
+    MalformedBytes,
+    damaged,
+    hash_of,
+    newer,
+    seal,
+    table_end,
+    unseal,
+)
+from raftcache.statemachine.model.limits import check_integer
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.result_codec import decode_result, encode_result
+from raftcache.statemachine.model.results import Failure, Result, WriteResult
+from raftcache.statemachine.tables.meta import SessionLimits
+from raftcache.statemachine.tables.state_hash import HASH_MASK
+
+SESSION_VERSION = 1
+_HEAD = Struct(">BQQII")
+"""Version, first unacked, used index, used position, count of replies."""
+_REPLY = Struct(">QI")
+
+SHARD_BITS = 16
+"""A session's id is `number << 16 | shard`, so no two shards give out the same id. The number counts from 1, and has 47 bits."""
+
+REPLY_OVERHEAD_BYTES = 128
+"""What one kept reply costs in memory beyond its bytes (dict slot, int, bytes header), counted into the byte limits."""
+
+_PLAIN = encode_result(WriteResult(Revision(0)))
+PLAIN_REPLY_BYTES = len(_PLAIN) + REPLY_OVERHEAD_BYTES
+_PLAIN_HEAD = _REPLY.pack(0, len(_PLAIN))[8:] + _PLAIN[:-8]
+_PLAIN_REPLY = Struct(f">Q{len(_PLAIN_HEAD)}sQ")
+"""A plain reply in one piece: its number, what is the same in all of them, its revision. A checkpoint writes 100,000 of them."""
+
+IDLE_ROUNDS = 4
+"""A session is idle if its last use lies this many times as far back as that of the median session."""
+HEAVIEST = 64
+"""Sessions closed at once for the bytes of their replies. By default each keeps at most 1/32 of the shard's limit."""
+
+SAMPLE_SESSIONS = 128
+SAMPLE_BYTES = 32 << 10
+"""Of a `sample`; either takes a quarter of a millisecond."""
+
+RETRIED_FAILURE = "the first attempt of this command was refused for this reason; nothing was changed"
+
+
+@dataclass(slots=True, frozen=True)
+class SessionStamp:
+    """Makes a write exactly-once: the same (`session`, `sequence`) is applied at most once per shard.
+
+    `sequence` counts from 1. Every reply below `first_unacked` has been received and may be forgotten.
+    """
+
+    session: int
+    sequence: int
+    first_unacked: int
+
+    def check(self) -> None:
+        """Check the numbers as such. Raises: `InvalidRequest`."""
+        check_integer("session", self.session, lo=1)
+        check_integer("first_unacked", self.first_unacked, lo=1)
+        check_integer("sequence", self.sequence, lo=1)
+        if self.first_unacked > self.sequence:
+            raise InvalidRequest(
+                f"first_unacked {self.first_unacked} is above the command's own sequence number {self.sequence}: "
+                f"it would acknowledge the reply that is being asked for"
+            )
+
+
+@dataclass(slots=True)
+class ReplyRun:
+    """The plain replies to the sequence numbers `[lo, hi)`, whose revisions are consecutive too."""
+
+    lo: int
+    hi: int
+    offset: int
+    """A reply's revision minus its sequence number."""
+
+
+@dataclass(slots=True)
+class Session:
+    """One client's session. Invariant: every number in `replies` is at least `first_unacked`."""
+
+    id: int
+    first_unacked: int = 1
+    """Every reply below was received by the client; only rises."""
+    replies: dict[int, bytes | int] = field(default_factory=dict)
+    """Sequence number -> what a decided command was answered: an encoded result, or, for what nearly all of them are,
+    a plain `WriteResult`, just its revision."""
+    reply_bytes: int = 0
+    """Of `replies` and `runs`, with overhead."""
+    used_index: Index = Index(0)
+    used_position: int = 0
+    """Log position of the last command under this session; orders sessions by use, uniquely."""
+    runs: list[ReplyRun] = field(default_factory=list)
+    """More replies, in a form that costs a batch of puts no more than one put. Invariant: they ascend, and were decided after all of
+    `replies`."""
+
+    def unfold_runs(self) -> None:
+        """Moves the replies of `runs` to `replies`."""
+        for run in self.runs:
+            for sequence in range(run.lo, run.hi):
+                self.replies[sequence] = sequence + run.offset
+        self.runs.clear()
+
+
+class Sessions:
+    """The sessions of one shard, least recently used first."""
+
+    def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
+        assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
+        self.last_number = last_number
+        """The number in the id of the newest session, open or not; 0 before the first. The owner stores it."""
+        self._shard = shard
+        self._limits = limits
+        self._sessions: dict[int, Session] = {}
+        """By id, in order of use: a dict keeps insertion order, and use means removing and inserting again."""
+        self._latest: Session | None = None
+        """The most recently used one, if it is still there: a batch of commands uses one session many times."""
+        self._reply_bytes = 0
+        self._touched: dict[int, None] = {}
+        """Ids whose record is not what memory says, or is to be deleted."""
+        self._flushed: dict[int, int] = {}
+        """Id -> hash of its record."""
+        self._hash = 0
+        self._unwritten: dict[int, None] = {}
+        """Ids whose record the present flush still has to write. Each is as it was when the flush began: whoever changes one writes it
+        first."""
+        self._records: Records | None = None
+        """Where that flush writes to."""
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    @property
+    def reply_bytes(self) -> int:
+        """Bytes of all kept replies, with overhead."""
+        return self._reply_bytes
+
+    def flushed_hash(self) -> int:
+        """Sum modulo 2^128 of the hashes of the session records, as of the last flush."""
+        return self._hash & HASH_MASK
+
+    def sample(self, draw: int) -> bytes:
+        """Some sessions with their replies, chosen by a large number: equal on equal replicas. All would take too long."""
+        sessions = list(self._sessions.values())
+        sample = self._reply_bytes.to_bytes(8, "big") + self.last_number.to_bytes(8, "big")
+        for place in range(min(len(sessions), SAMPLE_SESSIONS)):
+            session = sessions[(draw + place) % len(sessions)]
+            session.unfold_runs()
+            sample += session_key(session.id) + _encode(session)
+            if len(sample) >= SAMPLE_BYTES:
+                break
+        return sample
+
+    # --- For a leader, before it proposes ---
+
+    def to_close(self, *, opening: int) -> list[int]:
+        """The sessions that a leader closes before its next commands, so that the rules above need not choose.
+
+        For the `opening`th new session of a batch it closes the least recently used session if that is idle, else the median
+        one. With one client too many and all of them active, the least recently used session is the one that writes next: it
+        would open a new session and push out the next client, at every write.
+
+        For bytes it closes the sessions that keep the most, instead of the oldest ones with small replies: once for each batch
+        (`opening` 0), because it has to look at all of them.
+        """
+        limits, chosen = self._limits, list[int]()
+        if opening:
+            if len(self._sessions) + opening > limits.sessions_max:
+                older = list(islice(self._sessions.values(), len(self._sessions) // 2 + 1))
+                newest = next(reversed(self._sessions.values())).used_index
+                idle = newest - older[0].used_index > IDLE_ROUNDS * (newest - older[-1].used_index)
+                chosen.append(older[(opening - 1 if idle else -opening) % len(older)].id)
+        elif self._reply_bytes * 4 > limits.reply_bytes_total_max * 3:
+            excess = self._reply_bytes - limits.reply_bytes_total_max // 2
+            heaviest = sorted(self._sessions.values(), key=lambda session: -session.reply_bytes)
+            for session in heaviest[:HEAVIEST]:
+                if excess <= 0:
+                    break
+                chosen.append(session.id)
+                excess -= session.reply_bytes
+        return chosen
+
+    # --- For the machine, while it applies ---
+
+    def open(self, index: Index, position: int, number_min: int) -> int:
+        """Opens a session for the command at this log position. If there are too many sessions, the least recently used
+        one is removed.
+
+        Returns its id, whose number is at least `number_min` (see `restore_revisions.session_number_min`).
+        """
+        self.last_number = max(self.last_number + 1, number_min)
+        assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
+        if len(self._sessions) >= self._limits.sessions_max:
+            self._remove(next(iter(self._sessions)))
+        session = Session(self.last_number << SHARD_BITS | self._shard, used_index=index, used_position=position)
+        self._sessions[session.id] = session
+        self._latest = session
+        self._touched[session.id] = None
+        return session.id
+
+    def close(self, session_id: int) -> bool:
+        """Forget a session. False if it is not there."""
+        if session_id not in self._sessions:
+            return False
+        self._remove(session_id)
+        return True
+
+    def admit(self, stamp: SessionStamp, index: Index, position: int) -> Session | Result:
+        """What to do with a stamped command: apply it in this session (and `keep` its reply), or answer this result."""
+        session_id = stamp.session
+        session = self._latest
+        if session is None or session.id != session_id:
+            session = self._use(session_id)
+        if session is None:
+            return self._unknown(session_id)
+        session.used_index = index
+        session.used_position = position
+        sequence = stamp.sequence
+        first = stamp.first_unacked
+        if first > session.first_unacked:
+            if first > sequence:
+                return _refused_stamp(stamp)
+            self._acknowledge(session, first)
+        if session.runs:
+            session.unfold_runs()
+        if sequence in session.replies:
+            return _kept_result(session.replies[sequence])
+        first = session.first_unacked
+        if first <= sequence < first + self._limits.window and session.reply_bytes < self._limits.reply_bytes_max:
+            return session
+        return self._refuse(session, sequence)
+
+    def keep(self, session: Session, sequence: int, result: Result) -> None:
+        """Keep the reply of a command that `admit` let through."""
+        if session is not self._latest and session.id not in self._sessions:
+            # The command itself ended its session: by closing it, or by opening one too many.
+            return
+        if _is_plain(result):
+            reply: bytes | int = result.revision
+            size = PLAIN_REPLY_BYTES
+        else:
+            if type(result) is Failure:
+                result = Failure(result.reason, "")
+            reply = encode_result(result)
+            size = len(reply) + REPLY_OVERHEAD_BYTES
+        assert sequence not in session.replies, f"session {session.id} answered {sequence} twice"
+        session.replies[sequence] = reply
+        session.reply_bytes += size
+        self._reply_bytes += size
+        if self._reply_bytes > self._limits.reply_bytes_total_max:
+            self._shed(session)
+
+    def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> Session | None:
+        """`admit` for `count` numbers from `stamp` on, where it would let all of them through; None, and nothing done, elsewhere."""
+        session = self._sessions.get(stamp.session)
+        if session is None:
+            return None
+        first, sequence, size = stamp.first_unacked, stamp.sequence, count * PLAIN_REPLY_BYTES
+        if first < session.first_unacked:
+            first = session.first_unacked
+        if session.runs and sequence < session.runs[-1].hi:
+            session.unfold_runs()
+        limits = self._limits
+        if (
+            not first <= sequence <= first + limits.window - count
+            or session.reply_bytes + size > limits.reply_bytes_max
+            or self._reply_bytes + size > limits.reply_bytes_total_max
+            or (session.replies and not session.replies.keys().isdisjoint(range(sequence, sequence + count)))
+        ):
+            return None
+        if session is not self._latest:
+            self._use(stamp.session)
+        session.used_index = index
+        session.used_position = position + count - 1
+        if first > session.first_unacked:
+            self._acknowledge(session, first)
+        return session
+
+    def keep_run(self, session: Session, sequence: int, revision: int, count: int) -> None:
+        """`keep` for the plain replies of a run, whose revisions follow `revision`."""
+        session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
+        session.reply_bytes += count * PLAIN_REPLY_BYTES
+        self._reply_bytes += count * PLAIN_REPLY_BYTES
+
+    def _unknown(self, session_id: int) -> Failure:
+        if shard_of_session(session_id) == self._shard:
+            why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here"
+        else:
+            why = f"its id names shard {shard_of_session(session_id)}, and a write needs a session in the shard of its keys"
+        return Failure(
+            SessionExpired.reason,
+            f"session {session_id} is not known to shard {self._shard}: {why}; whether an earlier attempt of this command was "
+            "applied is unknown",
+        )
+
+    def _refuse(self, session: Session, sequence: int) -> Failure:
+        first, limits = session.first_unacked, self._limits
+        if sequence < first:
+            why = f"its reply was acknowledged: every number below {first} was"
+        elif sequence >= first + limits.window:
+            why = (
+                f"limits.session_window allows {limits.window} numbers from the first unacknowledged one, {first}: "
+                f"wait for replies, and send a higher first_unacked"
+            )
+        else:
+            why = (
+                f"the session's kept replies have {session.reply_bytes} bytes, and limits.session_reply_bytes_max is "
+                f"{limits.reply_bytes_max}: wait for replies, and send a higher first_unacked"
+            )
+        return Failure(SessionWindow.reason, f"sequence number {sequence} of session {session.id} is refused: {why}")
+
+    def _acknowledge(self, session: Session, first_unacked: int) -> None:
+        replies = session.replies
+        freed = 0
+        # Cost: the smaller of the numbers acknowledged and the replies kept.
+        if first_unacked - session.first_unacked <= len(replies):
+            for sequence in range(session.first_unacked, first_unacked):
+                reply = replies.pop(sequence, None)
+                if reply is not None:
+                    freed += _size(reply)
+        else:
+            for sequence in [sequence for sequence in replies if sequence < first_unacked]:
+                freed += _size(replies.pop(sequence))
+        runs = session.runs
+        while runs and runs[0].lo < first_unacked:
+            run = runs[0]
+            freed += (min(run.hi, first_unacked) - run.lo) * PLAIN_REPLY_BYTES
+            run.lo = first_unacked
+            if run.lo >= run.hi:
+                del runs[0]
+        session.first_unacked = first_unacked
+        session.reply_bytes -= freed
+        self._reply_bytes -= freed
+
+    def _shed(self, current: Session) -> None:
+        """Too many bytes of replies: the least recently used sessions that hold any go, until a tenth is free.
+
+        A tenth, so that this pass over all sessions is rare.
+        """
+        target = self._limits.reply_bytes_total_max - self._limits.reply_bytes_total_max // 10
+        for session in list(self._sessions.values()):
+            if self._reply_bytes <= target:
+                break
+            if session.reply_bytes and session is not current:
+                self._remove(session.id)
+
+    def _use(self, session_id: int) -> Session | None:
+        if session_id in self._unwritten:
+            self._write(session_id)
+        session = self._sessions.pop(session_id, None)
+        if session is not None:
+            self._sessions[session_id] = session
+            self._latest = session
+            self._touched[session_id] = None
+        return session
+
+    def _remove(self, session_id: int) -> None:
+        if session_id in self._unwritten:
+            self._write(session_id)
+        session = self._sessions.pop(session_id)
+        self._reply_bytes -= session.reply_bytes
+        if session is self._latest:
+            self._latest = None
+        if session_id in self._flushed:
+            self._touched[session_id] = None
+        else:
+            # It never had a record: sessions that come and go between two flushes must not pile up here.
+            self._touched.pop(session_id, None)
+
+    # --- Records ---
+
+    def begin_flush(self, records: Records) -> None:
+        """From here on `flush_some` writes what changed since the last flush, as it is now."""
+        assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
+        self._unwritten, self._touched = self._touched, {}
+        self._records = records
+        # The next use, by whomever, has to be noted again.
+        self._latest = None
+
+    def flush_some(self, most: int) -> bool:
+        """Write the next sessions, at most so many; whether none is left."""
+        for session_id in list(islice(self._unwritten, most)):
+            self._write(session_id)
+        return not self._unwritten
+
+    def _write(self, session_id: int) -> None:
+        records = self._records
+        assert records is not None, "a session is written without a flush"
+        del self._unwritten[session_id]
+        key = session_key(session_id)
+        session = self._sessions.get(session_id)
+        self._hash -= self._flushed.pop(session_id, 0)
+        if session is None:
+            records.delete(key)
+            return
+        session.unfold_runs()
+        record = seal(key, _encode(session))
+        records.put(key, record)
+        self._flushed[session_id] = hash_of(record)
+        self._hash += self._flushed[session_id]
+
+    @staticmethod
+    def load(records: Records, shard: ShardId, last_number: int) -> "Sessions":
+        """What was flushed. Raises: `Corruption`, `UnsupportedVersion`."""
+        found: list[Session] = []
+        sessions = Sessions(SessionLimits.load(records), shard, last_number)
+        for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):
+            session = _decode(key, record)
+            found.append(session)
+            sessions._flushed[session.id] = hash_of(record)
+            sessions._hash += sessions._flushed[session.id]
+            sessions._reply_bytes += session.reply_bytes
+        found.sort(key=lambda session: (session.used_index, session.used_position))
+        sessions._sessions = {session.id: session for session in found}
+        return sessions
+
+
+def shard_of_session(session_id: int) -> ShardId:
+    """The shard that gave out this session id."""
+    return ShardId(session_id & ((1 << SHARD_BITS) - 1))
+
+
+def _kept_result(reply: bytes | int) -> Result:
+    if isinstance(reply, int):
+        return WriteResult(Revision(reply))
+    result = decode_result(reply)
+    return Failure(result.reason, RETRIED_FAILURE) if isinstance(result, Failure) else result
+
+
+def _is_plain(result: Result) -> TypeGuard[WriteResult]:
+    """Whether a result is a write's that says nothing but its revision."""
+    return (
+        type(result) is WriteResult
+        and result.succeeded
+        and not result.deleted
+        and result.previous is None
+        and result.current is None
+    )
+
+
+def _size(reply: bytes | int) -> int:
+    return PLAIN_REPLY_BYTES if isinstance(reply, int) else len(reply) + REPLY_OVERHEAD_BYTES
+
+
+def _refused_stamp(stamp: SessionStamp) -> Failure:
+    try:
+        stamp.check()
+    except InvalidRequest as refusal:
+        return Failure(refusal.reason, refusal.message)
+    raise AssertionError(f"{stamp} was refused, and the check finds nothing")
+
+
+def session_key(session_id: int) -> bytes:
+    """The record key of a session."""
+    return TABLE_SESSIONS + session_id.to_bytes(8, "big")
+
+
+def _encode(session: Session) -> bytes:
+    # In the order in which they were decided: that of the log, which reloading keeps.
+    parts = [
+        _HEAD.pack(
+            SESSION_VERSION, session.first_unacked, session.used_index, session.used_position, len(session.replies)
+        )
+    ]
+    for sequence, reply in session.replies.items():
+        if isinstance(reply, int):
+            parts.append(_PLAIN_REPLY.pack(sequence, _PLAIN_HEAD, reply))
+        else:
+            parts.append(_REPLY.pack(sequence, len(reply)))
+            parts.append(reply)
+    return b"".join(parts)
+
+
+def _decode(key: bytes, record: bytes) -> Session:
+    body = unseal(key, record)
+    if body[0] > SESSION_VERSION:
+        raise newer(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)
+    try:
+        version, first_unacked, used_index, used_position, count = _HEAD.unpack_from(body)
+        session = Session(
+            int.from_bytes(key[1:], "big"), first_unacked, used_index=Index(used_index), used_position=used_position
+        )
+        at = _HEAD.size
+        for _ in range(count):
+            if body.startswith(_PLAIN_HEAD, at + 8):
+                sequence, _, revision = _PLAIN_REPLY.unpack_from(body, at)
+                at += _PLAIN_REPLY.size
+                session.replies[sequence] = revision
+                session.reply_bytes += PLAIN_REPLY_BYTES
+                continue
+            sequence, size = _REPLY.unpack_from(body, at)
+            at += _REPLY.size + size
+            reply = body[at - size : at]
+            decode_result(reply)
+            session.replies[sequence] = reply
+            session.reply_bytes += size + REPLY_OVERHEAD_BYTES
+    except (struct_error, MalformedBytes) as error:
+        raise damaged(key, record, f"is no session: {error}") from error
+    if version != SESSION_VERSION or at != len(body) or len(key) != 9:
+        raise damaged(key, record, "is no session")
+    return session

@@ -1,0 +1,148 @@
+"""The keys of a shard as one command sees them: the state, and the command's own writes over it.
+
+Rules of this file:
+- nothing is written before `commit`, and there only once the command can no longer be refused. So a refused
+  command has changed nothing;
+- a command sees its own writes, sees no expired key, and reads no record twice;
+- a command is refused as soon as the values that it reads and writes exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas refuse it alike.
+"""
+
+from raftcache.errors import BatchTooLarge
+from raftcache.ids import Revision
+from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
+from raftcache.statemachine.model.results import KeyEntry
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, continued
+from raftcache.statemachine.tables import leases
+from raftcache.statemachine.tables.keys import KeyTable
+
+
+class Evaluation:
+    """One command, one evaluation, one revision."""
+
+    def __init__(self, keys: KeyTable, namespace: int) -> None:
+        self._keys = keys
+        self._namespace = namespace
+        self.revision = Revision(keys.revision + 1)
+        """What the command's writes will carry, if there are any: the shard's revision plus 1."""
+        self.writes: dict[bytes, bytes | None] = {}
+        """Key -> its new value, None = deleted. In the order of the operations, each key once."""
+        self._lifetimes: dict[bytes, Lifetime] = {}
+        """Of the keys in `writes`, and of those that only get another lifetime."""
+        self._stored: dict[bytes, KeyEntry | None] = {}
+        """What was read."""
+        self._value_bytes = 0
+        """Bytes of the values that were read, and of those that are to be written."""
+        self._fence: tuple[bytes, int] | None = None
+        """The fence that the command has passed, and its token."""
+
+    @property
+    def revision_after(self) -> Revision:
+        """The shard's revision after the command: one more if it writes anything."""
+        return self.revision if self.writes else Revision(self.revision - 1)
+
+    def get(self, key: bytes) -> KeyEntry | None:
+        """Returns the key's entry with this command's earlier writes applied, or None if the key is absent or expired.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
+        if key in self._stored:
+            entry = self._stored[key]
+        else:
+            entry = self._keys.stored(key, self._namespace)
+            if entry is not None:
+                self._count(entry.value)  # An expired value was read too.
+                entry = self._keys.if_alive(entry)
+            self._stored[key] = entry
+        lifetime = self._lifetimes.get(key)
+        if lifetime is None:
+            return entry
+        if key not in self.writes:
+            assert entry is not None, f"{key[:80]!r} got a lifetime, and is absent"
+            entry = KeyEntry(key, entry.value, entry.version, entry.create_revision, entry.mod_revision)
+        elif (value := self.writes[key]) is None:
+            return None
+        elif entry is None:
+            entry = KeyEntry(key, value, 1, self.revision, self.revision)
+        else:
+            entry = KeyEntry(key, value, entry.version + 1, entry.create_revision, self.revision)
+        entry.lease, entry.expiry_ms, entry.sliding_ms = lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms
+        return self._keys.if_alive(entry)
+
+    def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
+        """What a write asks for, in shard time. `entry` is what it finds."""
+        now_ms = self._keys.clock_ms
+        if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
+            return self._keys.fixed_lifetime(ttl_ms, self._namespace)
+        if kind is TtlKind.KEEP and entry is not None:
+            return continued(entry, now_ms)
+        if kind is TtlKind.SLIDING:
+            return Lifetime(now_ms + ttl_ms, ttl_ms)
+        if kind is TtlKind.UNTIL:
+            return Lifetime(max(1, now_ms + ttl_ms - self._keys.time_of_day_ms))
+        return FOREVER
+
+    def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
+        """The same for a write that may name a lease. A leased key has no TTL but one that is asked for."""
+        own = self.lifetime(ttl_ms, kind, entry)
+        if not lease:
+            return own
+        return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
+
+    def guard(self, key: bytes, name: bytes, token: int) -> None:
+        """Show a lock's token to the slot of `key`. Raises: `Fenced`."""
+        self._fence = leases.pass_fence(self._keys, slot_of(key), name, token), token
+
+    def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
+        """Records a write of `key` for the commit. A `value` of None deletes the key, which must exist.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
+        assert key not in self.writes, f"a command writes {key[:80]!r} twice"
+        self._count(value or b"")
+        self.writes[key] = value
+        self._lifetimes[key] = lifetime
+
+    def retime(self, key: bytes, lifetime: Lifetime) -> None:
+        """Records a new lifetime for an existing key, without changing its version or revisions.
+
+        Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
+        """
+        entry = self._stored.get(key)
+        if entry is not None and key not in self._lifetimes:
+            self._count(entry.value)  # Its record is written anew.
+        self._lifetimes[key] = lifetime
+
+    def _count(self, value: bytes) -> None:
+        self._value_bytes += len(value)
+        if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
+            raise BatchTooLarge(
+                f"the values that the transaction finds at its keys and those that it leaves there have more than "
+                f"{COMMAND_VALUE_BYTES_CEILING} bytes: split the transaction. Nothing was changed"
+            )
+
+    def commit(self) -> None:
+        """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""
+        self._check_leases()
+        writes, lifetimes = self.writes, self._lifetimes
+        if self._keys.rankings:
+            for key, entry in self._stored.items():
+                if entry is not None and key not in lifetimes:
+                    self._keys.count_use(entry, self._namespace, in_log=True)
+        if writes:
+            each = [lifetimes[key] for key in writes]
+            self._keys.write(list(writes), list(writes.values()), self._namespace, together=True, lifetimes=each)
+        for key, lifetime in lifetimes.items():
+            if key not in writes:
+                self._keys.retime(key, self._namespace, lifetime)
+        if self._fence is not None:
+            leases.raise_fence(self._keys, *self._fence)
+
+    def _check_leases(self) -> None:
+        """Those that gain keys must live, and have room. Raises: as `commit`."""
+        joining: dict[int, list[leases.Member]] = {}
+        for key, lifetime in self._lifetimes.items():
+            if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
+                joining.setdefault(lifetime.lease, []).append((self._namespace, key))
+        for lease, keys in joining.items():
+            leases.check_room(self._keys, lease, keys)

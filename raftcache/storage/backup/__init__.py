@@ -1,0 +1,1 @@
+"""The format of backups, and how they are written and read."""

@@ -1,0 +1,197 @@
+"""A backup at rest, in a directory or in any object store that fsspec knows.
+
+    LOCATION/NAME/manifest.json
+    LOCATION/NAME/shard-<shard>-<number>-<checksum>.part
+
+Rules of this file:
+- a file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any moment, and
+  go on behind the last part of each shard;
+- a backup counts once its manifest says `complete`, and never changes afterwards;
+- of two saves of one backup, the one that finds the manifest changed stops. That is no lock: object stores have none in common;
+- no error of a store's library leaves this file.
+"""
+
+import fnmatch
+import os
+import secrets
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from pathlib import Path
+
+from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
+
+from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
+from raftcache.statemachine.model.records import Records
+from raftcache.storage.backup.manifest import Manifest, Part, SavedShard, Source
+from raftcache.storage.backup.stream import END, Block, Columns, blocks_of, pack, verified
+from raftcache.storage.fs.disk import OsDisk
+
+MANIFEST = "manifest.json"
+PART_BYTES = 16 << 20
+"""What an interrupted save loses of a shard, and holds in memory. Object stores reach their full speed at about this size."""
+
+
+class ArchiveError(OSError):
+    """The directory or object store has failed."""
+
+
+class Archive:
+    """One backup. Threads may save or read different shards at once. Every method may raise `ArchiveError`."""
+
+    def __init__(self, location: str, name: str) -> None:
+        self.location, self.name = location, name
+        self.url = f"{location.rstrip('/')}/{name}"
+        with _translated(location):
+            self._files, root = url_to_fs(location, use_listings_cache=False)
+        self._directory = f"{root.rstrip('/')}/{name}"
+        self._manifest_lock = threading.Lock()
+
+    @staticmethod
+    def all_in(location: str) -> list["Archive"]:
+        """By name. The folder of one backup, as `url` gives it, holds that one."""
+        with _translated(location):
+            files, root = url_to_fs(location, use_listings_cache=False)
+            paths = files.ls(root, detail=False) if files.exists(root) else []
+            names = [Path(path).name for path in paths if files.exists(f"{path}/{MANIFEST}")]
+            if not names and files.exists(f"{root}/{MANIFEST}"):
+                folder = os.path.realpath(root) if isinstance(files, LocalFileSystem) else location.rstrip("/")
+                return [Archive(*os.path.split(folder))]
+        return [Archive(location, name) for name in sorted(names)]
+
+    def exists(self) -> bool:
+        """Whether a save of this name has begun."""
+        with _translated(self.url):
+            return bool(self._files.exists(f"{self._directory}/{MANIFEST}"))
+
+    # --- Saving -------------------------------------------------------------------------------------------------------
+
+    def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> Manifest:
+        """A new backup without shards. Raises: `PreconditionFailed` if the name is taken."""
+        if self.exists():
+            raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
+        manifest = Manifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
+        self._write(MANIFEST, manifest.encode())
+        return manifest
+
+    def save_shard(
+        self, manifest: Manifest, source: Source, blocks: Iterable[Block], begun: SavedShard | None = None
+    ) -> None:
+        """Stores a shard's stream, or the rest of one that was `begun`. Raises: what `blocks` raises."""
+        saved = begun
+        for group in _grouped(blocks):
+            head, parts = (group[0].head(), []) if saved is None else (saved.head, saved.parts)
+            data = b"".join(block.data for block in group)
+            digest = sha256(data).hexdigest()
+            part = Part(
+                file=f"shard-{head.shard:04}-{len(parts):05}-{digest[:8]}.part",
+                sha256=digest,
+                stored_bytes=len(data),
+                plain_bytes=sum(block.plain_bytes for block in group),
+                records=sum(block.records for block in group),
+            )
+            self._write(part.file, data)
+            saved = SavedShard(head, source, [*parts, part], complete=group[-1].data == END)
+            with self._manifest_lock:
+                self._require_unchanged(manifest)
+                manifest.shards[head.shard] = saved
+                self._write(MANIFEST, manifest.encode())
+
+    def finish(self, manifest: Manifest) -> None:
+        """Removes the parts of abandoned attempts, and declares the backup complete. Raises: `Corruption`."""
+        assert all(shard.complete for shard in manifest.shards.values()), f"{self.url} has an unfinished shard"
+        self._require_unchanged(manifest)
+        with _translated(self.url):
+            sizes = {Path(file["name"]).name: file["size"] for file in self._files.ls(self._directory, detail=True)}
+            for part in manifest.parts:
+                if sizes.pop(part.file, None) != part.stored_bytes:
+                    raise Corruption(f"{self.url}/{part.file} is missing, or has another size")
+            for abandoned in fnmatch.filter(sizes, "shard-*.part*"):
+                self._files.rm_file(f"{self._directory}/{abandoned}")
+        manifest.complete = True
+        self._write(MANIFEST, manifest.encode())
+
+    def _require_unchanged(self, manifest: Manifest) -> None:
+        if self.manifest() != manifest:
+            raise ArchiveError(f"{self.url}: another save has taken this backup over")
+
+    def save_states(
+        self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], now_ms: int
+    ) -> Manifest:
+        """A whole backup of flushed states, one for each shard. Raises: `Corruption`, `PreconditionFailed`."""
+        manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
+        for records in states:
+            self.save_shard(manifest, Source(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
+        self.finish(manifest)
+        return manifest
+
+    # --- Reading ------------------------------------------------------------------------------------------------------
+
+    def manifest(self) -> Manifest:
+        """Raises: `Corruption`, `UnsupportedVersion`."""
+        return Manifest.decode(self._read(MANIFEST), path=f"{self.url}/{MANIFEST}")
+
+    def read_shard(self, shard: SavedShard) -> Iterator[Columns]:
+        """Its records. Raises: `Corruption`, perhaps only at the end."""
+        blocks = blocks_of(map(self._read_part, shard.parts))
+        return verified(shard.head, (block.columns() for block in blocks if block.records))
+
+    def _read_part(self, part: Part) -> bytes:
+        data = self._read(part.file)
+        if sha256(data).hexdigest() != part.sha256:
+            raise Corruption(f"{self.url}/{part.file} fails its checksum ({len(data)} of {part.stored_bytes} bytes)")
+        return data
+
+    # --- Files --------------------------------------------------------------------------------------------------------
+
+    def _read(self, file: str) -> bytes:
+        with _translated(f"{self.url}/{file}"):
+            try:
+                return bytes(self._files.cat_file(f"{self._directory}/{file}"))
+            except FileNotFoundError:
+                raise Corruption(f"{self.url}/{file} is missing") from None
+
+    def _write(self, file: str, data: bytes) -> None:
+        with _translated(f"{self.url}/{file}"):
+            if isinstance(self._files, LocalFileSystem):
+                _write_durably(Path(self._directory, file), data)
+            else:
+                self._files.pipe_file(f"{self._directory}/{file}", data)
+
+
+def _grouped(blocks: Iterable[Block]) -> Iterator[list[Block]]:
+    """The blocks of each part."""
+    group, size = [], 0
+    for block in blocks:
+        group.append(block)
+        size += len(block.data)
+        if size >= PART_BYTES or block.data == END:
+            yield group
+            group, size = [], 0
+
+
+def _write_durably(path: Path, data: bytes) -> None:
+    """What an object store does by itself, and fsspec does not do for a directory."""
+    created = [directory for directory in path.parents if not directory.exists()]
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    draft = path.with_name(f"{path.name}.draft")
+    draft.touch(mode=0o600)
+    with draft.open("wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    draft.rename(path)
+    for new in (path, *created):
+        OsDisk().fsync_directory(os.fspath(new.parent))
+
+
+@contextmanager
+def _translated(url: str) -> Iterator[None]:
+    try:
+        yield
+    except RaftCacheError:
+        raise
+    except Exception as error:  # noqa: BLE001, RUF100 - the library of each store has exceptions of its own
+        raise ArchiveError(f"{url}: {error}") from error

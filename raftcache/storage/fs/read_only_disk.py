@@ -1,0 +1,33 @@
+"""The `Disk` of tools that look at a data directory. They work on a read-only mount, and cannot change the evidence."""
+
+import errno
+import os
+import stat
+
+from raftcache.storage.fs.disk import OsDisk, OsFile
+
+
+class ReadOnlyDisk(OsDisk):
+    """Whatever would write raises `OSError`."""
+
+    def open(self, path: str, *, create: bool = False) -> OsFile:
+        # A pipe or a device in a file's place would never end.
+        if not stat.S_ISREG(os.stat(path).st_mode):
+            raise OSError(errno.EINVAL, "not a regular file", path)
+        return OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+    def rename(self, source: str, target: str) -> None:
+        raise _refusal(source)
+
+    def unlink(self, path: str) -> None:
+        raise _refusal(path)
+
+    def mkdir(self, path: str) -> None:
+        raise _refusal(path)
+
+    def rmdir(self, path: str) -> None:
+        raise _refusal(path)
+
+
+def _refusal(path: str) -> OSError:
+    return OSError(errno.EROFS, "this tool only reads", path)

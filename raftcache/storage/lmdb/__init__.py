@@ -1,0 +1,1 @@
+"""The state of a replica in LMDB."""

@@ -1,0 +1,1 @@
+"""The stored state of a replica and its checkpoints."""

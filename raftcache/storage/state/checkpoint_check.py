@@ -1,0 +1,46 @@
+"""Whether a checkpoint is still on the disk as it was written. Its records were verified then, so the digest is enough.
+
+The files are read by their names and past the page cache, as the next start would read them.
+"""
+
+from contextlib import closing
+
+from raftcache.storage.fs.disk import Disk
+from raftcache.storage.fs.small_files import SHORTAGES, differs
+from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, BlockDigest, CheckpointHeader
+
+
+class CheckpointCheck:
+    """One pass, in steps that a thread may take. No file stays open between them."""
+
+    def __init__(self, disk: Disk, directory: str, header: CheckpointHeader) -> None:
+        self.header = header
+        self.damage = ""
+        self._disk = disk
+        self._path, self._header_path = f"{directory}/{STATE_FILE}", f"{directory}/{HEADER_FILE}"
+        self._found = BlockDigest()
+
+    @property
+    def done(self) -> bool:
+        return bool(self.damage) or self._found.size >= self.header.state_bytes
+
+    def step(self, bytes_max: int) -> int:
+        """Reads the next bytes; returns how many."""
+        header, found, before = self.header, self._found, self._found.size
+        try:
+            with closing(self._disk.open(self._path)) as file:
+                if not before:
+                    file.drop_cache()
+                found.update(file.pread(bytes_max, before))
+                # What was read would push out the live states, which clients are served from.
+                file.drop_cache(found.size)
+                if file.size() != header.state_bytes:
+                    self.damage = f"{self._path} has {file.size()} bytes, and {header.state_bytes} were written"
+                elif self.done and found.digest() != header.digest:
+                    self.damage = f"{self._path} fails its digest"
+                elif self.done and differs(self._disk, self._header_path, header.encode()):
+                    self.damage = f"{self._header_path} is not what was written"
+        except OSError as error:
+            if error.errno not in SHORTAGES:
+                self.damage = f"{self._path} cannot be read: {error.strerror}"
+        return found.size - before

@@ -1,0 +1,81 @@
+"""What a log directory holds, damaged or not, for tools that must not change it."""
+
+from collections.abc import Iterator
+
+from raftcache.errors import Corruption
+from raftcache.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, Term
+from raftcache.raft.log_repair import Span, next_fetch
+from raftcache.raft.messages import Entry
+from raftcache.storage.fs.disk import Disk
+from raftcache.storage.wal.commit_hints import load_marks
+from raftcache.storage.wal.format import NOWHERE_YET, BatchHeader, Record
+from raftcache.storage.wal.hard_state import HardStateTable, hard_state_paths, read_pair
+from raftcache.storage.wal.recovery import Recovered, Scanned, scan
+from raftcache.storage.wal.replica_log import RecentEntries, ReplicaLog, read_span, spans_in
+from raftcache.storage.wal.salvage import recover_or_salvage
+from raftcache.storage.wal.segment import Damage, open_segment, segment_numbers
+
+PAGE_BYTES = 4 << 20
+"""Entries in memory at once."""
+
+
+class Survey:
+    """The logs as a node would find them at its start; see `Recovered`. Files stay open until `close`."""
+
+    def __init__(self, scanned: dict[int, Scanned], recovered: Recovered, table: HardStateTable | None) -> None:
+        self.logs = recovered.logs
+        self.remnants = recovered.remnants
+        self.floors = recovered.floors
+        self.removed = recovered.removed
+        self.damage = recovered.damage
+        self.hard_states = None if table is None else table.states
+        """None: both copies are unusable."""
+        self._scanned = scanned
+
+    def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[Entry]:
+        """See the function of this name."""
+        return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
+
+    def batches(self) -> Iterator[tuple[str, BatchHeader, list[Record]]]:
+        """Every batch whose checksum is right, in order, with the path of its file."""
+        for found in self._scanned.values():
+            for batch, records in found.batches.values():
+                yield found.segment.path, batch, records
+
+    def close(self) -> None:
+        for found in self._scanned.values():
+            found.segment.file.close()
+
+
+def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[Entry]:
+    """The most up-to-date path of sound entries that continues the given one. The pieces may be of any replicas of one group."""
+    offers: dict[ReplicaId, list[Span]] = {NO_REPLICA: spans_in(pieces)}
+    while (fetch := next_fetch((term, index), [], offers, None)) is not None:
+        entries = read_span(pieces, fetch.span, PAGE_BYTES)
+        if not entries:
+            return
+        yield from entries
+        term, index = entries[-1].term, entries[-1].index
+
+
+def survey(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> Survey:
+    """Reads the log in `directory`; writes and syncs nothing.
+
+    Raises: `IdentityMismatch`, `UnsupportedVersion`, OSError; `Corruption` only where sound batches make no sense.
+    """
+    table: HardStateTable | None = None
+    try:
+        table, bad_copies = read_pair(disk, directory, cluster=cluster, node=node)
+    except Corruption:
+        bad_copies = list(hard_state_paths(directory))
+    scanned = {
+        number: scan(open_segment(disk, directory, number, node=node), cluster=cluster, node=node)
+        for number in segment_numbers(disk, directory)
+    }
+    recovered = recover_or_salvage(scanned, directory, table or HardStateTable(0, NOWHERE_YET, {}), RecentEntries(0))
+    recovered.damage += [Damage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_copies]
+    for replica, (index, term) in load_marks(disk, directory, cluster).items():
+        log = recovered.logs.get(replica)
+        if log is not None and log.term(index) == term:
+            log.committed = index
+    return Survey(scanned, recovered, table)

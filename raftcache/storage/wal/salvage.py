@@ -1,0 +1,372 @@
+"""Recovery that reads past damage: what each replica still has, and how far its log may have reached.
+
+A gap in the batches may hide any record of any replica, a truncation too. So nothing is replayed here. All sound entries are
+collected, each with the term of its predecessor, and joined by that alone (see `raft.mending`). A replica gets
+
+    its log         the path from its start to its end; where that is broken, as far as a path leads
+    remnants        all its other sound entries
+    a floor         its end, where the log does not reach it
+
+After a gap the end of every log is in doubt, until a record of that replica, an `Ends` record or the `Ledger` states it again.
+If nothing does, the floor is open: the replica may have acknowledged anything up to its current term.
+
+Rules of this file:
+- it only reads;
+- a floor is never too low. One that is too high costs availability, and never data;
+- a stale copy does no harm: its entries are true entries of a dead branch, and later statements overrule its ends.
+"""
+
+from dataclasses import dataclass, field
+from typing import assert_never
+
+from raftcache.errors import Corruption
+from raftcache.ids import Index, ReplicaId, Term
+from raftcache.raft.log_repair import OPEN_END, LogEnd
+from raftcache.raft.messages import HardState, SnapshotMeta
+from raftcache.storage.wal.format import (
+    BATCH_ALIGNMENT,
+    BATCH_HEADER_BYTES,
+    SECTOR_BYTES,
+    SEGMENT_HEADER_BYTES,
+    BatchHeader,
+    Compact,
+    Create,
+    Ends,
+    Entries,
+    LogState,
+    Opening,
+    Position,
+    Record,
+    Remove,
+    Renounce,
+    Snapshot,
+    place_of,
+    position_of,
+)
+from raftcache.storage.wal.hard_state import HardStateTable, Ledger
+from raftcache.storage.wal.recovery import (
+    ADVICE,
+    Recovered,
+    Scanned,
+    ends_at_damaged_batch,
+    first_segment,
+    proven_watermark,
+    recover,
+)
+from raftcache.storage.wal.replica_log import RecentEntries, ReplicaLog
+from raftcache.storage.wal.segment import Damage, Segment, segment_path
+
+_EMPTY: LogEnd = (Term(0), Index(0))
+
+
+def recover_or_salvage(
+    scanned: dict[int, Scanned], directory: str, table: HardStateTable, cache: RecentEntries
+) -> Recovered:
+    """The log in these segments, whole or not. Raises: `Corruption` where they mix two histories of the node."""
+    # A replica with a floor has remnants, which a replay passes over.
+    if table.ledger is None or not table.ledger.floors:
+        try:
+            recovered = recover(scanned, directory, watermark=table.watermark, cache=cache)
+        except Corruption:
+            pass
+        else:
+            if not _is_cut_short(scanned, recovered.end):
+                return recovered
+    return _Salvage(scanned, directory, table, cache).run()
+
+
+@dataclass(slots=True)
+class _Found:
+    """A sound entry."""
+
+    previous: LogEnd
+    record: Entries
+    segment: int
+    offset: int
+
+
+@dataclass(slots=True)
+class _Tree:
+    """All that the sound batches say of one replica's entries."""
+
+    start: LogEnd = _EMPTY
+    snapshot: SnapshotMeta | None = None
+    entries: dict[LogEnd, _Found] = field(default_factory=dict)
+
+    def add(self, record: Entries, segment: int) -> LogEnd:
+        """Returns the last entry of the record."""
+        previous, offset = (record.previous_term, Index(record.first_index - 1)), record.offset
+        for place, length in enumerate(record.lengths):
+            entry = (Term(record.terms[place]), Index(record.first_index + place))
+            self.entries[entry] = _Found(previous, record, segment, offset)
+            previous, offset = entry, offset + length
+        return previous
+
+    def path_to(self, end: LogEnd) -> list[LogEnd] | None:
+        """The entries from the start to `end`; None if one is missing."""
+        path = []
+        while end != self.start:
+            if end not in self.entries:
+                return None
+            path.append(end)
+            end = self.entries[end].previous
+        return path[::-1]
+
+    def path_from_start(self) -> list[LogEnd]:
+        """As far as entries follow each other; at a fork, along the branch that was written last."""
+        following = {found.previous: entry for entry, found in self.entries.items()}
+        path = [self.start]
+        while path[-1] in following:
+            path.append(following[path[-1]])
+        return path[1:]
+
+    def paths_beside(self, taken: list[LogEnd]) -> list[list[LogEnd]]:
+        """All other entries after the start."""
+        by_end: dict[LogEnd, list[LogEnd]] = {}
+        for entry in sorted(self.entries.keys() - set(taken)):
+            if entry[1] > self.start[1]:
+                by_end[entry] = by_end.pop(self.entries[entry].previous, [])
+                by_end[entry].append(entry)
+        return list(by_end.values())
+
+
+class _Salvage:
+    """See the module."""
+
+    def __init__(
+        self, scanned: dict[int, Scanned], directory: str, table: HardStateTable, cache: RecentEntries
+    ) -> None:
+        self._scanned = scanned
+        self._directory = directory
+        self._table = table
+        self._cache = cache
+        self._watermark = proven_watermark(scanned, table.watermark)
+        self._first = first_segment(scanned, self._watermark)
+        self._ledger = table.ledger or Ledger()
+        self._ledger_due = table.ledger is not None
+        self._shards = dict(self._ledger.shards)
+        self._trees: dict[ReplicaId, _Tree] = {}
+        self._ends: dict[ReplicaId, LogEnd] = {}
+        """The replicas that exist, and where each log was last said to end."""
+        self._certain: set[ReplicaId] = set()
+        """Those of which that was said after the last gap."""
+        self._recovered = Recovered(salvaged=True)
+
+    def run(self) -> Recovered:
+        recovered = self._recovered
+        self._read_batches()
+        self._read_ledger()
+        if (
+            recovered.end < self._watermark
+            or ends_at_damaged_batch(self._scanned, recovered.end)
+            or _is_cut_short(self._scanned, recovered.end)
+        ):
+            self._report(max(recovered.end, self._watermark))
+            self._suspect(max(recovered.end, self._watermark))
+            if not self._ledger.closed and not _ends_visibly(self._scanned, max(recovered.end, self._watermark)):
+                recovered.tail_lost = True
+                self._certain.clear()
+        # Positions never go back, and no number names a second file.
+        recovered.end = max(recovered.end, self._watermark)
+        recovered.number_max = max([place_of(recovered.end)[0], *self._scanned])
+        for number, found in self._scanned.items():
+            for record in found.strays:
+                self._tree(record.replica).add(record, number)
+                recovered.segments[number] = found.segment
+            # After a lost tail the log goes on from the last sound batch, so later starts see no gap there.
+            if not _is_blank(found.segment, max(found.segment.used, SEGMENT_HEADER_BYTES)):
+                recovered.suspects.add(number)
+            if number not in recovered.segments:
+                recovered.dead.append(found.segment)
+            elif not found.header_valid:
+                recovered.damage.append(Damage(found.segment.path, 0, "the header is damaged"))
+        # A replica that neither the ledger nor a record gives a shard was being created, and has promised nothing.
+        for replica in sorted(self._ends.keys() & self._shards.keys()):
+            self._build(replica)
+        return recovered
+
+    # --- Reading ------------------------------------------------------------------------------------------------------
+
+    def _read_batches(self) -> None:
+        """All sound batches, up to a torn tail."""
+        recovered = self._recovered
+        for number, found in self._scanned.items():
+            for batch, records in found.batches.values():
+                if not self._arrive(found, batch):
+                    return
+                # `Ends` speaks of the moment before its batch.
+                for record in sorted(records, key=lambda each: not isinstance(each, Ends)):
+                    self._read(record, number)
+                recovered.segments[number] = found.segment
+                recovered.end, found.segment.used = position_of(number, batch.end), batch.end
+                recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
+
+    def _arrive(self, found: Scanned, batch: BatchHeader) -> bool:
+        """Goes from the last batch to this one. False: it lies behind a torn tail."""
+        recovered, path = self._recovered, found.segment.path
+        position = position_of(found.segment.number, batch.offset)
+        opening = found.opening if batch.offset == SEGMENT_HEADER_BYTES else None
+        continues = position if opening is None else opening[0].previous_end
+        follows = continues == recovered.end and batch.previous_crc == recovered.last_crc
+        if not follows and recovered.segments and recovered.end >= self._watermark:
+            return False
+        if not follows and position == recovered.end:
+            raise Corruption(
+                f"{path}, offset {batch.offset}: batches of two copies of this node follow each other. {ADVICE}",
+                metadata={"file": path, "offset": str(batch.offset)},
+            )
+        if self._table.watermark < continues:
+            self._read_ledger()
+        if not follows:
+            self._certain.clear()
+            self._suspect(continues)
+            if position > position_of(self._first, SEGMENT_HEADER_BYTES):
+                self._report(continues)
+        if self._table.watermark <= position:
+            self._read_ledger()
+        return True
+
+    def _suspect(self, upto: Position) -> None:
+        """Notes the segments of the gap between the last batch and `upto`, renounced ones too."""
+        first, last = sorted((place_of(self._recovered.end)[0], place_of(upto)[0]))
+        self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
+
+    def _report(self, upto: Position) -> None:
+        """Names the files of the gap between the last batch and `upto`."""
+        number, offset = place_of(self._recovered.end)
+        last = place_of(upto)[0]
+        if number < self._first or not number:
+            number, offset = self._first or last, SEGMENT_HEADER_BYTES
+        elif number < last and _is_blank(self._scanned[number].segment, offset):
+            number, offset = number + 1, SEGMENT_HEADER_BYTES
+        for each in range(number, last + 1):
+            path = segment_path(self._directory, each)
+            if each in self._scanned:
+                self._recovered.damage.append(Damage(path, offset, "synced batches are damaged or missing"))
+            elif each in (number, last):
+                # Numbers in between may never have been used.
+                self._recovered.damage.append(Damage(path, 0, "the file is missing"))
+            offset = SEGMENT_HEADER_BYTES
+
+    def _read_ledger(self) -> None:
+        """Once, at the position of which it speaks."""
+        if self._ledger_due:
+            self._ledger_due = False
+            self._read_ends(self._ledger.ends)
+
+    def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
+        # A replica that is no longer named was removed, though the gap has taken its tombstone.
+        self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
+        self._ends, self._certain = dict(ends), set(ends)
+
+    def _read(self, record: Record, segment: int) -> None:
+        match record:
+            case Entries():
+                last = self._tree(record.replica).add(record, segment)
+                if not record.moved:
+                    self._set_end(record.replica, last)
+            case Ends():
+                self._read_ends(record.decoded())
+            case Compact():
+                tree = self._tree(record.replica)
+                tree.start = max(tree.start, (record.term, record.index))
+            case Snapshot():
+                tree = self._tree(record.replica)
+                tree.start, tree.snapshot = (record.meta.term, record.meta.index), record.meta
+                self._set_end(record.replica, tree.start)
+            case Create():
+                self._shards[record.replica] = record.shard
+                self._set_end(record.replica, _EMPTY)
+            case Remove():
+                self._ends.pop(record.replica, None)
+                self._recovered.removed.add(record.replica)
+            case Opening():
+                self._recovered.removed = set(record.removed)
+                for state in record.logs:
+                    tree = self._tree(state.replica)
+                    tree.start, tree.snapshot = (state.start_term, state.start_index), state.snapshot
+                    self._shards[state.replica] = state.shard
+                    self._ends.setdefault(state.replica, tree.start)
+            case Renounce():
+                pass
+            case _:
+                assert_never(record)
+
+    def _set_end(self, replica: ReplicaId, end: LogEnd) -> None:
+        self._ends[replica] = end
+        self._certain.add(replica)
+        self._recovered.removed.discard(replica)
+
+    def _tree(self, replica: ReplicaId) -> _Tree:
+        if replica not in self._trees:
+            self._trees[replica] = _Tree()
+        return self._trees[replica]
+
+    # --- Building -----------------------------------------------------------------------------------------------------
+
+    def _build(self, replica: ReplicaId) -> None:
+        recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
+        floors = [self._ledger.floors[replica]] if replica in self._ledger.floors else []
+        if replica not in self._certain:
+            # An acknowledgement leaves only after its term is in the hard-state files.
+            term = self._table.states.get(replica, HardState()).term
+            end = (max([term, end[0], *[floor[0] for floor in floors]]), OPEN_END)
+        path = tree.path_to(end)
+        if path is None:
+            path = tree.path_from_start()
+            floors.append(end)
+        recovered.logs[replica] = self._log(replica, tree.start, path)
+        if floors:
+            recovered.floors[replica] = max(floors)
+            recovered.remnants[replica] = [
+                self._log(replica, tree.entries[other[0]].previous, other) for other in tree.paths_beside(path)
+            ]
+
+    def _log(self, replica: ReplicaId, start: LogEnd, path: list[LogEnd]) -> ReplicaLog:
+        tree, shard = self._trees[replica], self._shards[replica]
+        log = ReplicaLog(replica, shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__)
+        log.expect(LogState(replica, shard, start[1], start[0], start[1], tree.snapshot))
+        for term, index in path:
+            found = tree.entries[term, index]
+            record, place = found.record, index - found.record.first_index
+            log.append_index(
+                index,
+                terms=[term],
+                kinds=[record.kinds[place]],
+                lengths=[record.lengths[place]],
+                crcs=[record.crcs[place]],
+                segment=found.segment,
+                offset=found.offset,
+            )
+        return log
+
+
+def _is_cut_short(scanned: dict[int, Scanned], end: Position) -> bool:
+    """Whether the log ends because the rest of its file is gone or unreadable. No crash does that."""
+    number, offset = place_of(end)
+    found = scanned.get(number)
+    if found is None or found.whole:
+        return False
+    return offset + BATCH_HEADER_BYTES > found.segment.size or not _is_blank(found.segment, offset)
+
+
+def _ends_visibly(scanned: dict[int, Scanned], end: Position) -> bool:
+    """Whether the damage lies within the last batches: their last sector is there, with data up to `end` and none after it."""
+    number, offset = place_of(end)
+    found = scanned.get(number)
+    if found is None or not found.whole or not found.header_valid:
+        return False
+    last_bytes = min(offset % SECTOR_BYTES, BATCH_ALIGNMENT)
+    return (
+        not _is_blank(found.segment, offset - last_bytes, last_bytes)
+        and _is_blank(found.segment, offset, max(0, found.segment.size - offset))
+        and all(later.blank for later in scanned.values() if later.segment.number > number)
+    )
+
+
+def _is_blank(segment: Segment, offset: int, length: int = BATCH_HEADER_BYTES) -> bool:
+    try:
+        data = segment.file.pread(length, offset)
+    except OSError:
+        return False
+    return data == bytes(len(data))

@@ -1,0 +1,85 @@
+"""Whether a segment of a running log is still on the disk as it was written.
+
+The file is read by its name and past the page cache: the log's own descriptor would show a file that is deleted or replaced.
+"""
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import ClusterId, NodeId
+from raftcache.storage.fs.disk import Disk, DiskFile
+from raftcache.storage.fs.small_files import SHORTAGES
+from raftcache.storage.wal.format import (
+    BATCH_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+    claimed_size,
+    is_segment_header_valid,
+    read_batch,
+)
+from raftcache.storage.wal.segment import Damage, Segment
+
+
+class SegmentCheck:
+    """One pass over the batches that a segment has now, in steps. It shares nothing with the log, so a thread may take them."""
+
+    def __init__(self, disk: Disk, segment: Segment, *, cluster: ClusterId, node: NodeId) -> None:
+        self.number = segment.number
+        self.damage: Damage | None = None
+        self.batches = 0
+        """Verified so far."""
+        self._disk = disk
+        self._path, self._seed, self._end = segment.path, segment.seed, segment.used
+        self._size = segment.size
+        self._cluster, self._node = cluster, node
+        self._offset = 0
+        self._last_crc: int | None = None
+
+    @property
+    def done(self) -> bool:
+        return self.damage is not None or self._offset >= self._end
+
+    def step(self, bytes_max: int) -> int:
+        """Verifies batches of up to `bytes_max`, at least one; returns their bytes."""
+        before = self._offset
+        try:
+            file = self._disk.open(self._path)
+            try:
+                if not before:
+                    # Not the rest: appends would have to read each page back.
+                    file.drop_cache(self._end)
+                    self._check_header(file)
+                if not self.done:
+                    self._check_batches(file, bytes_max)
+            finally:
+                file.close()
+        except OSError as error:
+            # Other errors, such as too many open files, say nothing about the file: the next step tries again.
+            if error.errno not in SHORTAGES:
+                self._fail(f"the file cannot be read ({error.strerror})")
+        except RaftCacheError:
+            self._fail("the file is of another node or release")
+        return self._offset - before
+
+    def _check_header(self, file: DiskFile) -> None:
+        header = file.pread(SEGMENT_HEADER_BYTES, 0)
+        if not is_segment_header_valid(
+            header, path=self._path, cluster=self._cluster, node=self._node, number=self.number
+        ):
+            self._fail("the header is damaged")
+        elif file.size() < self._size:
+            self._fail(f"the file has {file.size()} of its {self._size} bytes")
+        self._offset = SEGMENT_HEADER_BYTES
+
+    def _check_batches(self, file: DiskFile, bytes_max: int) -> None:
+        base = self._offset
+        wanted = max(bytes_max, claimed_size(file.pread(BATCH_HEADER_BYTES, base)))
+        content = file.pread(min(wanted, self._end - base), base)
+        while (batch := read_batch(content, self._offset - base, self._seed, base)) is not None:
+            if self._last_crc is not None and self._last_crc != batch.previous_crc:
+                break
+            self._offset, self._last_crc = base + batch.end, batch.crc
+            self.batches += 1
+        # A later batch may only have been cut by this read. The next step begins with it.
+        if self._offset == base:
+            self._fail("a batch is damaged or missing")
+
+    def _fail(self, what: str) -> None:
+        self.damage = Damage(self._path, self._offset, what)

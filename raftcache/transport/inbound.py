@@ -1,0 +1,403 @@
+"""The listening side: connections that other nodes dialed. They bring Raft messages, requests and snapshots.
+
+Rules of this file:
+- nothing is believed, and nothing larger than a HELLO is buffered, before the handshake;
+- one link per node: a newer one replaces the older, whose end of the wire is likely dead;
+- until both ends are in one cluster only bootstrap requests pass;
+- answers that a peer does not read are bounded: beyond the limit large ones are dropped, and their requests get an error. If even
+  small answers pile up, this node stops reading from the peer.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from functools import partial
+
+from raftcache.errors import ConfigError, Overloaded, ProtocolError, RaftCacheError, Unavailable
+from raftcache.ids import NodeId
+from raftcache.net.addresses import format_address
+from raftcache.net.tls import PeerTls
+from raftcache.net.tls_server import TlsServer
+from raftcache.transport.codec import decode_section
+from raftcache.transport.connection import Connection, Traffic
+from raftcache.transport.frames import FrameType
+from raftcache.transport.handshake import (
+    DURABLE,
+    NEVER,
+    Address,
+    Hello,
+    HelloRefusal,
+    Purpose,
+    Refused,
+    decode_hello,
+    encode_hello_reply,
+    encode_refusal,
+    same_cluster,
+)
+from raftcache.transport.local_node import LocalNode
+from raftcache.transport.outbound import PING
+from raftcache.transport.outbox import Outbox
+from raftcache.transport.requests import (
+    ANSWER_BYTES_MAX,
+    CALL_OVERHEAD_BYTES,
+    Status,
+    decode_request,
+    encode_goodbye,
+    encode_response,
+)
+from raftcache.transport.snapshots import IncomingSnapshots, SnapshotStream
+
+ANSWER_BYTES_WAITING_FACTOR = 4
+"""Past so many times `call_bytes_max` a large answer is dropped, so that the link, which is Raft's too, goes on."""
+SMALL_ANSWER_BYTES = 16 << 10
+"""An answer that passes all the same: the outcome of a write is worth it, and the requests in flight bound how many there are."""
+LISTEN_BACKLOG = 128
+TLS_HANDSHAKES_MAX = 16
+"""In progress at once: nodes are few, and connect seldom."""
+
+
+class Listener:
+    """The listening socket and everything accepted on it."""
+
+    def __init__(self, local: LocalNode, snapshots: IncomingSnapshots, *, heard_from: Callable[[NodeId], None]) -> None:
+        self.refusals = 0
+        """Connections that ended in, or before, the handshake."""
+        self._local = local
+        self._snapshots = snapshots
+        self._heard_from = heard_from
+        self._accepted: dict[Accepted, None] = {}
+        """In the order in which they came."""
+        self._server: asyncio.Server | TlsServer | None = None
+        self._stopped = False
+
+    async def start(self) -> Address:
+        """Listens. Returns the address, with the port that was given. Raises: `ConfigError`, `OSError`."""
+        host, port = self._local.settings.listen
+        loop = asyncio.get_running_loop()
+        try:
+            found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        except OSError as error:
+            raise ConfigError(
+                f"the address to listen on, {format_address((host, port))}, cannot be resolved: {error}"
+            ) from None
+        family, _, _, _, address = found[0]
+        dual_stack = family == socket.AF_INET6 and address[0] == "::" and socket.has_dualstack_ipv6()
+        listening = socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
+        bound: tuple[str, int] = listening.getsockname()[:2]
+        if self._local.tls is None:
+            self._server = await loop.create_server(self._accept, sock=listening, backlog=LISTEN_BACKLOG)
+        else:
+            self._server = TlsServer(
+                [listening],
+                self._accept,
+                self._local.tls.accept,
+                handshakes_max=TLS_HANDSHAKES_MAX,
+                handshake_seconds=self._local.settings.dial_timeout_ms / 1000,
+                on_refused=self._on_tls_refused,
+                sheds=True,
+            )
+        return bound[0], bound[1]
+
+    def _accept(self) -> Connection:
+        return Accepted(self, self._local, self._snapshots).connection
+
+    def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
+        self.refusals += 1
+        self._local.report("peer_refused", peer=0, address=address, certificate=certificate, error=reason)
+
+    def reload_tls(self, tls: PeerTls) -> None:
+        """New connections get the new certificates; connections that are up stay."""
+        assert isinstance(self._server, TlsServer), "a port without TLS has no certificates"
+        self._local.tls = tls
+        self._server.context = tls.accept
+
+    def housekeep(self) -> None:
+        for accepted in list(self._accepted):
+            accepted.housekeep()
+
+    def drop_bootstrap_links(self) -> None:
+        """This node has become a member: whoever called before must introduce itself anew."""
+        for accepted in list(self._accepted):
+            # Whoever told this node to become a member is still owed the answer; an errand ends with it by itself.
+            if accepted.bootstrap_only and accepted.purpose is not Purpose.ERRAND:
+                accepted.say_goodbye()
+
+    def stop(self) -> None:
+        """Takes no more connections, says goodbye on those that are."""
+        if self._server is not None:
+            self._server.close()
+        self._stopped = True
+        for accepted in list(self._accepted):
+            accepted.say_goodbye()
+
+    @property
+    def connections(self) -> list[Connection]:
+        return [accepted.connection for accepted in self._accepted]
+
+    def answer_bytes_waiting(self, node: NodeId) -> int:
+        """Answers on the node's link that it has not taken."""
+        accepted = self._local.heard.get(node)
+        return accepted.answer_bytes_waiting if isinstance(accepted, Accepted) else 0
+
+    # --- Called by what was accepted --------------------------------------------------------------------------------------
+
+    def made(self, accepted: "Accepted") -> bool:
+        """False: there are too many, or the end has begun while it shook hands with TLS."""
+        if self._stopped:
+            return False
+        if len(self._accepted) >= self._local.settings.accepted_max:
+            # Who says nothing makes room for who may be a peer.
+            silent = next((other for other in self._accepted if other.node is None), None)
+            if silent is None:
+                return False
+            del self._accepted[silent]
+            silent.connection.abort(
+                Unavailable("a connection did not introduce itself while others waited for its place")
+            )
+        self._accepted[accepted] = None
+        return True
+
+    def proved(self, accepted: "Accepted", hello: Hello) -> None:
+        """The handshake went well, in one cluster."""
+        node = hello.identity.node
+        if hello.purpose is Purpose.LINK:
+            self._local.seen(hello.identity)
+            older = self._local.heard.get(node)
+            self._local.heard[node] = accepted
+            if isinstance(older, Accepted):
+                older.connection.abort(Unavailable(f"node {node} opened a newer link"))
+            self._heard_from(node)
+            self._local.handler.on_connected(node, hello.identity.address)
+
+    def ended(self, accepted: "Accepted") -> None:
+        self._accepted.pop(accepted, None)
+        node = accepted.node
+        if node is None:
+            self.refusals += 1
+        elif self._local.heard.get(node) is accepted:
+            del self._local.heard[node]
+
+
+class Accepted:
+    """One accepted connection: its handshake, and what its frames mean."""
+
+    def __init__(self, listener: Listener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
+        settings = local.settings
+        self.node: NodeId | None = None
+        """Who is at the other end; None before the handshake."""
+        self.bootstrap_only = False
+        self.life = 0
+        self.asked_at_bytes = -1
+        self._unproved: Hello | None = None
+        """What a node said that has not looked at our answer yet. Only links, from version 2 on."""
+        self._listener = listener
+        self._local = local
+        self._snapshots = snapshots
+        self.purpose = Purpose.LINK
+        self._answer_bytes_max = settings.call_bytes_max * ANSWER_BYTES_WAITING_FACTOR
+        small = settings.requests_in_flight_max * (SMALL_ANSWER_BYTES + CALL_OVERHEAD_BYTES)
+        self._outbox = Outbox(bulk_bytes_max=0, call_bytes_max=self._answer_bytes_max + small)
+        self._stream: SnapshotStream | None = None
+        self._last_request_id = 0
+        self._unanswered = 0
+        self._dirty = False
+        self._leaving = False
+        self._greeting_rounds = 0
+        """Housekeeping rounds without a handshake; bytes that trickle in do not prolong it."""
+        self._bytes_sent = 0
+        """At the last round, to tell a slow reader from one that does not read at all."""
+        self.connection = Connection(
+            self, self._outbox, Traffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
+        )
+
+    # --- Called by the connection -----------------------------------------------------------------------------------------
+
+    def on_made(self, connection: Connection) -> None:
+        if not self._listener.made(self):
+            connection.abort(Overloaded("too many connections of other nodes"))
+
+    def on_frame(self, connection: Connection, kind: FrameType, payload: memoryview) -> None:
+        node = self.node
+        if node is None:
+            self._on_hello(connection, kind, bytes(payload))
+            return
+        if self._unproved is not None:
+            self._on_proof(node, self._unproved, kind, bytes(payload))
+            return
+        match kind:
+            case FrameType.RAFT:
+                if self.bootstrap_only or self.purpose is not Purpose.LINK:
+                    raise ProtocolError(f"node {node} sent Raft messages on a connection that is not for them")
+                self._local.handler.on_messages(node, decode_section(payload))
+            case FrameType.REQUEST:
+                self._on_request(node, payload)
+            case FrameType.PING:
+                if len(payload) != PING.size:
+                    raise ProtocolError(f"node {node} sent a ping of {len(payload)} bytes")
+                self._outbox.add_control(FrameType.PONG, bytes(payload))
+                connection.pump()
+            case FrameType.SNAPSHOT_BEGIN | FrameType.SNAPSHOT_CHUNK | FrameType.SNAPSHOT_END:
+                if self._stream is None:
+                    raise ProtocolError(
+                        f"node {node} sent a {kind.name} frame on a connection that is not for snapshots"
+                    )
+                self._stream.on_frame(kind, bytes(payload))
+            case FrameType.DURABLE:
+                self._on_durable(node, payload)
+            case FrameType.GOODBYE:
+                connection.close()
+            case _:
+                raise ProtocolError(f"node {node} sent a {kind.name} frame on a connection that it dialed")
+
+    def on_closed(self, connection: Connection, error: RaftCacheError | OSError | None) -> None:
+        if self._stream is not None:
+            self._stream.cut(error)
+        if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
+            self._local.report("peer_refused", peer=self.node or 0, error=str(error))
+        if self._unproved is not None and self._local.met.get(self._unproved.identity.node, NEVER)[0] not in (
+            0,
+            self.life,
+        ):
+            self._local.refused(
+                self._unproved.identity.node,
+                f"node {self.node} left when it heard how far it had been: it runs on an old copy of its data directory, and its "
+                "log says what to do",
+            )
+        self._listener.ended(self)
+
+    # --- The handshake ------------------------------------------------------------------------------------------------
+
+    def _on_hello(self, connection: Connection, kind: FrameType, payload: bytes) -> None:
+        if kind is not FrameType.HELLO:
+            raise ProtocolError(f"a connection began with a {kind.name} frame")
+        local = self._local
+        hello = decode_hello(payload)
+        theirs = hello.identity
+        verdict = local.judge_hello(hello)
+        if not isinstance(verdict, HelloRefusal) and hello.purpose is Purpose.SNAPSHOT and not self._snapshots.has_room:
+            verdict = HelloRefusal(Refused.BUSY, f"node {local.identity.node} receives as many snapshots as it may")
+        if not isinstance(verdict, HelloRefusal) and hello.purpose is Purpose.LINK:
+            verdict = local.twin_of(theirs) or verdict
+        if isinstance(verdict, HelloRefusal):
+            if verdict.why is not Refused.BUSY or hello.purpose is Purpose.SNAPSHOT:
+                local.refused(theirs.node, verdict.explanation, blameless=verdict.why in (Refused.TARGET, Refused.BUSY))
+            connection.write_frame(FrameType.REFUSE, encode_refusal(verdict))
+            connection.close()
+            return
+        self.node = theirs.node
+        self.purpose, self.life = hello.purpose, theirs.life[0]
+        self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.frame_bytes_max)
+        connection.traffic = local.traffic_of(theirs.node)
+        connection.write_frame(FrameType.HELLO_REPLY, encode_hello_reply(verdict))
+        connection.establish(local.settings.frame_bytes_max)
+        self.bootstrap_only = not same_cluster(local.identity, theirs)
+        if self.bootstrap_only:
+            return
+        if hello.purpose is Purpose.SNAPSHOT:
+            self._stream = SnapshotStream(self._snapshots, theirs.node, connection)
+        if hello.purpose is Purpose.LINK:
+            self._unproved = hello
+        else:
+            self._listener.proved(self, hello)
+
+    def _on_proof(self, node: NodeId, hello: Hello, kind: FrameType, payload: bytes) -> None:
+        """The dialer has compared our answer with its own past, and is the node that we met before."""
+        if kind is not FrameType.DURABLE:
+            raise ProtocolError(f"node {node} sent a {kind.name} frame before it had agreed")
+        self._unproved = None
+        self._listener.proved(self, hello)
+        self._on_durable(node, payload)
+
+    def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
+        if len(payload) != DURABLE.size:
+            raise ProtocolError(f"node {node} said in {len(payload)} bytes how far its disk is")
+        log, votes = DURABLE.unpack(payload)
+        self._local.remember(node, (self.life, log, votes))
+        if node in self._local.met:
+            self._local.handler.on_met(node)
+
+    # --- Requests -----------------------------------------------------------------------------------------------------
+
+    def _on_request(self, node: NodeId, payload: memoryview) -> None:
+        request_id, kind, body = decode_request(payload)
+        if request_id <= self._last_request_id:
+            raise ProtocolError(f"node {node} sent request {request_id} after {self._last_request_id}")
+        if self._leaving:
+            return  # past our goodbye, which told the last request that counts
+        self._last_request_id = request_id
+        self._unanswered += 1
+        if self.bootstrap_only and kind not in self._local.bootstrap_kinds:
+            self._answer(request_id, Status.NOT_INITIALISED, b"")
+        elif self._unanswered > self._local.settings.requests_in_flight_max:
+            self._answer(request_id, Status.OVERLOADED, b"")
+        else:
+            self._local.handler.on_request(node, kind, body, partial(self._answer, request_id, Status.ANSWER))
+
+    def _answer(self, request_id: int, status: Status, payload: bytes) -> None:
+        if self.connection.ended:
+            return
+        self._unanswered -= 1
+        assert self._unanswered >= 0, f"request {request_id} of node {self.node} was answered twice"
+        waiting = self._outbox.call_bytes_waiting
+        crowded = waiting > 0 and waiting + len(payload) > self._answer_bytes_max and len(payload) > SMALL_ANSWER_BYTES
+        if crowded or len(payload) > min(ANSWER_BYTES_MAX, self._answer_bytes_max):
+            status, payload = Status.ANSWER_TOO_LARGE, b""
+        room = self._outbox.frame_bytes_max - CALL_OVERHEAD_BYTES
+        last = max(0, len(payload) - 1) // room * room
+        parts = [encode_response(request_id, Status.PART, payload[at : at + room]) for at in range(0, last, room)]
+        for call in (*parts, encode_response(request_id, status, payload[last:])):
+            if not self._outbox.add_call(call):
+                self.connection.abort(Overloaded(f"node {self.node} does not read the answers to its requests"))
+                return
+        if self._outbox.call_bytes_waiting > self._answer_bytes_max:
+            self.connection.pause_reading()
+        if not self._dirty:
+            self._dirty = True
+            self._local.dirty.append(self)
+            self._local.flush_soon()
+
+    @property
+    def answer_bytes_waiting(self) -> int:
+        return self._outbox.call_bytes_waiting
+
+    @property
+    def silent_ms(self) -> int:
+        return self.connection.silent_rounds * self._local.settings.housekeeping_ms
+
+    def flush(self) -> None:
+        self._dirty = False
+        self.connection.pump()
+
+    # --- Housekeeping -------------------------------------------------------------------------------------------------
+
+    def say_goodbye(self) -> None:
+        """Requests that came so far are still answered, later ones are not taken."""
+        if self.node is None or self._stream is not None:
+            self.connection.close()
+            return
+        self._leaving = True
+        self._outbox.add_control(FrameType.GOODBYE, encode_goodbye(self._last_request_id))
+        self.connection.pump()
+
+    def housekeep(self) -> None:
+        settings, connection = self._local.settings, self.connection
+        if self.node is None:
+            self._greeting_rounds += 1
+            if self._greeting_rounds * settings.housekeeping_ms >= settings.dial_timeout_ms:
+                connection.abort(Unavailable("a connection did not introduce itself"))
+            return
+        connection.silent_rounds += 1
+        if connection.reading_paused and self._stream is None:
+            # We do not read, so its silence says nothing; whether it takes our answers does.
+            if self._outbox.call_bytes_waiting <= self._answer_bytes_max // 2:
+                connection.resume_reading()
+            if connection.traffic.bytes_sent != self._bytes_sent:
+                self._bytes_sent = connection.traffic.bytes_sent
+                connection.silent_rounds = 0
+        if self._stream is not None and not connection.ended:
+            patience_ms = self._stream.patience_ms(settings)
+        else:
+            patience_ms = settings.idle_timeout_ms
+        silent_ms = connection.silent_rounds * settings.housekeeping_ms
+        if silent_ms >= patience_ms:
+            connection.abort(Unavailable(f"node {self.node} was silent for {silent_ms} ms"))

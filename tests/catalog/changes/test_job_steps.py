@@ -1,0 +1,303 @@
+"""Ops are filed, queued, cancelled and ended: the pure functions, without Raft."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.changes.job_steps import ITS_TURN, Facts, advance
+from raftcache.catalog.changes.job_submit import with_cancel, with_op
+from raftcache.catalog.changes.membership import with_members, with_replica_change
+from raftcache.catalog.jobs import (
+    HISTORY_MAX,
+    OPERATOR,
+    Decommission,
+    Drain,
+    Goal,
+    Label,
+    Origin,
+    Replace,
+    Replicas,
+    Undrain,
+)
+from raftcache.catalog.metadata import (
+    Directory,
+    DirectoryNode,
+    NodeState,
+    first_directory,
+    with_node,
+    with_setting,
+    without_node,
+)
+from raftcache.catalog.restore import Restoration, Stage
+from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.raft.messages import Configuration
+from tests.simulation.zoo import broken
+
+A, B, C, D, E = map(NodeId, range(1, 6))
+ONE, TWO = ShardId(1), ShardId(2)
+MOVE = Replicas(ONE, "move", A, D)
+
+
+def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> Directory:
+    entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
+    directory = first_directory(ClusterId(1), entries[:full], shards)
+    return replace(directory, nodes={entry.node: entry for entry in entries})
+
+
+def file(directory: Directory, *goals: Goal, origin: Origin = OPERATOR) -> Directory:
+    for goal in goals:
+        directory = with_op(directory, goal, origin, 1)
+    return directory
+
+
+def step(directory: Directory, *dead: NodeId, gone: bool = False) -> Directory:
+    return advance(directory, Facts(2, set(directory.nodes) - set(dead), set(dead if gone else ())))
+
+
+def carried_out(directory: Directory) -> Directory:
+    """As the leaders of all shards would."""
+    for shard in directory.shards.values():
+        if shard.change is not None:
+            voters = tuple(sorted(r.replica for r in shard.replicas if r.replica != shard.change.leaving))
+            directory = with_members(
+                directory, shard_id=shard.shard, change=shard.change, members=Configuration(voters)
+            )
+    return directory
+
+
+def receivers(directory: Directory) -> list[NodeId]:
+    return [node for shard in directory.shards.values() if (node := shard.receiver())]
+
+
+def test_every_kind_of_op_survives_the_directorys_format() -> None:
+    """With the labels and states that it gives to nodes."""
+    goals = MOVE, Drain((B,)), Undrain((B,)), Label((B,), {"zone": "z"}), Decommission((C,)), Replace(A, E)
+    directory = step(file(cluster(), *goals, Restoration(7, 8, Stage.LOADING)))
+    read = Directory.decode(directory.encode(), 1)
+    assert (directory, 7, True) == (read, len(read.ops), read.restoring)
+
+
+def test_an_op_with_a_key_is_filed_once_even_after_it_was_undone() -> None:
+    """A script's late retry must not drain the node again. Without a key, only an open op is recognised."""
+    mine = Origin(key="ticket-7")
+    once = file(cluster(), Drain((A,)), origin=mine)
+    assert once is file(once, Drain((A,)))
+    undone = step(file(once, Undrain((A,))))
+    assert ([], undone) == (undone.open_ops(), file(undone, Drain((A,)), origin=mine))
+    with pytest.raises(PreconditionFailed, match="choose another one"):
+        file(undone, Drain((B,)), origin=mine)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "why"),
+    [
+        (MOVE, Replicas(ONE, "move", B, E), "ops cancel 1"),
+        (Drain((D,)), MOVE, "is drained"),
+        (Decommission((D,)), MOVE, "is leaving"),
+        (Label((B, D), {"host": "h"}), MOVE, "host h has a replica"),
+        (Drain((A, B)), Drain((C,)), "no active node"),
+        (Decommission((A,)), Undrain((A,)), "ops cancel 1"),
+        (Replace(A, D), Decommission((A, B)), "ops cancel 1"),
+        (Decommission((A, B)), Decommission((C,)), "too few hosts"),
+        (Decommission((A, B)), Decommission((D,)), "too few hosts"),
+        (Label((D, E), {"host": "h"}), Decommission((A, B)), "too few hosts"),
+    ],
+)
+def test_the_second_of_two_operators_is_refused(first: Goal, second: Goal, why: str) -> None:
+    """Each of the two ops is fine alone."""
+    file(cluster(), second)
+    directory = file(cluster(), first)
+    with pytest.raises(PreconditionFailed, match=why):
+        file(directory, second)
+
+
+@pytest.mark.parametrize(
+    "goal", [Drain(()), Drain((NodeId(9),)), Label((A,), {"row": "1"}), Label((A,), {"zone": "a\n"})]
+)
+def test_nonsense_is_refused(goal: Goal) -> None:
+    """Nothing of it reaches the directory."""
+    with pytest.raises(InvalidRequest):
+        file(cluster(), goal)
+
+
+def test_decommission_moves_each_replica_once_within_the_limit() -> None:
+    """Three of ten nodes go. The others end level, and no shard has two replicas on a host at any time."""
+    leaving, host = (A, B, C), (NodeId(9), NodeId(10))
+    directory = file(cluster(shards=79, full=8), Label(host, {"host": "h"}), Decommission(leaving))
+    first_replica = directory.next_replica
+    for _ in range(20):
+        directory = step(directory)
+        assert directory is step(directory), "ops that wait write nothing"
+        assert len(receivers(directory)) <= directory.settings.ops_moves_max
+        assert not any(all(map(shard.on_node, host)) for shard in directory.shards.values())
+        directory = carried_out(directory)
+    held = Counter(r.node for shard in directory.shards.values() for r in shard.voters())
+    assert ("done", 90, 90) == (directory.ops[2].state, directory.ops[2].done, directory.next_replica - first_replica)
+    assert (240, set(range(4, 11))) == (held.total(), set(directory.nodes))
+    assert max(held.values()) <= 1.2 * 240 / 7
+
+
+def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
+    """Healing must wait neither for a whole decommission, nor for the very node that has died."""
+    directory = step(file(with_setting(cluster(), "ops.moves-max", "1"), Decommission((C,)), MOVE))
+    assert ([D], ITS_TURN) == (receivers(directory), directory.ops[1].note)
+    directory = step(directory, D)
+    assert ([E, D], "node n4 to answer") == (receivers(directory), directory.ops[2].note)
+
+
+def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
+    """A single move ends, and a decommission chooses another node."""
+    directory = step(file(cluster(), MOVE, Decommission((C,))), E)
+    assert [D, D, D] == receivers(directory)
+    directory = step(carried_out(step(directory, D, gone=True)), D, gone=True)
+    assert [E, E, E] == receivers(directory)
+    assert ("cancelled", "node n4 is down, full or stuck") == (directory.ops[1].state, directory.ops[1].note)
+
+
+def test_a_queued_op_is_checked_again_when_it_begins() -> None:
+    """Meanwhile its target has left, and another voter has died."""
+    directory = step(without_node(file(cluster(), MOVE, Replicas(TWO, "remove", A)), D), B)
+    assert ["failed", "failed"] == [op.state for op in directory.ops.values()]
+
+
+@pytest.mark.interpreted
+def test_build_that_trusts_a_queued_removal_is_caught() -> None:
+    """The canary of the test above."""
+    with broken("queue_ignores_the_dead"), pytest.raises(AssertionError, match="running"):
+        test_a_queued_op_is_checked_again_when_it_begins()
+
+
+def test_a_shard_without_a_majority_waits() -> None:
+    """And says so. When it can go on, the dead replica moves first."""
+    directory = step(file(cluster(), Decommission((A, B))), B, C)
+    assert ([], "a majority of shard 0 to answer") == (receivers(directory), directory.ops[1].note)
+    assert [] == carried_out(step(directory, B)).shards_on((B,))
+
+
+def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
+    """The node is active at once, and the op ends when its last move is undone."""
+    directory = file(with_setting(cluster(), "ops.moves-max", "1"), Decommission((A,)))
+    directory = step(with_cancel(step(carried_out(step(directory))), 1, 3))
+    assert ("cancelling", NodeState.ACTIVE) == (directory.ops[1].state, directory.nodes[A].state)
+    directory = step(carried_out(directory))
+    assert ("cancelled", 1, 2) == (directory.ops[1].state, directory.ops[1].done, len(directory.shards_on((A,))))
+    assert directory is with_cancel(directory, 1, 4)
+
+
+def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
+    """A removal that has begun, and whatever has ended."""
+    directory = step(file(cluster(), Replicas(ONE, "remove", A)))
+    for late, why in ((directory, "last step"), (carried_out(directory), "ended already: done")):
+        with pytest.raises(PreconditionFailed, match=why):
+            with_cancel(late, 1, 3)
+
+
+def test_a_change_without_an_op_gets_one() -> None:
+    """So operators see a leader's repair, and can cancel it."""
+    directory = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
+    assert [(MOVE, "cluster")] == [(op.goal, op.origin.by) for op in directory.open_ops()]
+
+
+def test_the_history_is_bounded_and_keeps_what_matters() -> None:
+    """The planner pushes out no op of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
+    directory = with_cancel(file(cluster(), Restoration(7, 8, Stage.LOADING)), 1, 0)
+    for by in ("operator", "planner"):
+        directory = file(
+            directory, *[Label((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=Origin(by)
+        )
+    assert {"operator": HISTORY_MAX + 1, "planner": HISTORY_MAX} == Counter(
+        op.origin.by for op in directory.ops.values()
+    )
+    assert directory.restoring
+
+
+def test_the_op_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
+    """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older op takes."""
+    directory = file(with_setting(cluster(), "ops.moves-max", "1"), Replace(A, D), Replace(B, E))
+    assert ([D], [E]) == (receivers(step(directory)), receivers(step(directory, B)))
+
+
+def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_op() -> None:
+    """The op would move its replicas to itself."""
+    directory = file(cluster(), Decommission((A, D)))
+    directory = with_node(without_node(directory, D), cluster().nodes[D])
+    for _ in range(2):
+        directory = carried_out(step(directory, E))
+    assert ("done", {B, C, D, E}) == (directory.ops[1].state, set(directory.nodes))
+
+
+def test_an_addition_on_a_node_that_is_gone_is_given_up_unless_it_is_a_repair() -> None:
+    """Its shard could never be healed. A repair is the only record that a voter is missing."""
+    directory = with_replica_change(file(cluster(), Replicas(ONE, "add", D)), TWO, action="add", node=D)
+    assert ["cancelling", "running"] == [op.state for op in step(step(directory), D, gone=True).open_ops()]
+
+
+def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
+    """The node would stay, and the decommission count as done."""
+    assert NodeState.LEAVING is with_cancel(file(cluster(), Drain((A,)), Decommission((A,))), 1, 2).nodes[A].state
+
+
+@pytest.mark.parametrize("healing", [[Replicas(ShardId(n), "move", B, E) for n in (2, 3)], [Decommission((B,))]])
+def test_stuck_moves_leave_one_slot_to_healing(healing: list[Goal]) -> None:
+    """A learner that only its leader cannot reach looks healthy to the catalog. A limit of 0 still pauses everything."""
+    stuck = file(step(file(with_setting(cluster(shards=3), "ops.moves-max", "1"), MOVE)), *healing)
+    assert 1 == len(receivers(step(stuck)))
+    assert 2 == len(receivers(step(step(stuck, B), B)))
+    assert 1 == len(receivers(step(with_setting(stuck, "ops.moves-max", "0"), B)))
+
+
+def test_an_op_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
+    """The operator would be told that the node leaves, and it would stay."""
+    directory = file(with_cancel(step(file(cluster(), Decommission((A,)))), 1, 3), Decommission((A,)))
+    assert ["cancelling", "queued"] == [op.state for op in directory.open_ops()]
+    assert NodeState.LEAVING is directory.nodes[A].state
+
+
+def test_a_restore_that_is_loaded_refuses_a_cancel() -> None:
+    """Some shards may have left their restore."""
+    with pytest.raises(PreconditionFailed, match="last step"):
+        with_cancel(file(cluster(), Restoration(7, 8, Stage.LOADED)), 1, 2)
+
+
+def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
+    """Its source is that replica. After an addition the host would have two."""
+    directory = file(cluster(), Label((A, D), {"host": "h"}))
+    assert [D] == receivers(step(file(directory, MOVE)))
+    with pytest.raises(PreconditionFailed, match="host h has a replica"):
+        file(directory, Replicas(ONE, "add", D))
+
+
+def test_a_drained_node_is_no_room_for_a_decommission() -> None:
+    """It gets no replicas, so the op would never end."""
+    with pytest.raises(PreconditionFailed, match="too few hosts"):
+        file(cluster(empty=1), Drain((D,)), Decommission((A,)))
+
+
+def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
+    """The replica would be copied twice."""
+    directory = step(file(step(file(cluster(), MOVE)), Decommission((D,))))
+    assert ("cancelling", "node n4 is leaving") == (directory.ops[1].state, directory.ops[1].note)
+
+
+def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
+    """Another node takes it."""
+    directory = step(file(cluster(), Label((B, D), {"host": "h"}), Replace(A, D)))
+    assert [E, E, E] == receivers(directory)
+
+
+def test_a_queued_op_waits_for_a_repair_of_its_shard() -> None:
+    """The repair began after the op was filed, and is no reason to fail."""
+    directory = step(with_replica_change(file(cluster(), MOVE), ONE, action="add", node=E))
+    assert ("queued", "op 2 to finish with shard 1") == (directory.ops[1].state, directory.ops[1].note)
+    assert [D] == receivers(step(carried_out(directory)))
+
+
+@pytest.mark.parametrize(("blocked", "reached"), [(D, E), (E, D)])
+def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocked: NodeId, reached: NodeId) -> None:
+    """It does not wait for a link to one spare while another one could take the replica."""
+    directory = file(cluster(), Decommission((A,)))
+    facts = replace(Facts(2, set(directory.nodes)), blocked={shard: {blocked: "a link"} for shard in directory.shards})
+    shards = advance(directory, facts).shards
+    assert [reached, reached] == [shards[ONE].receiver(), shards[TWO].receiver()]

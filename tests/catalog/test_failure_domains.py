@@ -1,0 +1,75 @@
+"""Labels that only some nodes have move no data, and `status` reports a lost spread."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.placement import Site
+from raftcache.controller.balancer.cluster_view import Move
+from raftcache.ids import ClusterId, NodeId
+from raftcache.node.status import cluster_info
+from tests.framework.nodes.model_cluster import PaperCluster, in_three_zones
+
+
+@pytest.mark.parametrize("label", ["zone", "rack", "host"])
+@pytest.mark.parametrize("values", ["a", "ab", "abc"])
+def test_the_first_labels_move_nothing(label: str, values: str) -> None:
+    """The first one, two or three of six nodes get a label, and all replicas stay where they are."""
+    cluster = PaperCluster(6, 15)
+    cluster.settle()
+    cluster.site = lambda node: Site(**{label: values[node : node + 1]})
+    assert [] == cluster.settle()
+
+
+@pytest.mark.parametrize("lone", [Site(zone="a"), Site()])
+def test_a_node_is_no_better_place_because_it_alone_has_or_lacks_a_zone(lone: Site) -> None:
+    """A new cluster gives it the same number of replicas as the others."""
+    others = Site() if lone.zone else Site(zone="a")
+    assert [8] * 6 == PaperCluster(6, 15, lambda node: others if node else lone).carried()
+
+
+def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
+    """It may share the zone of another replica, so it gets its share only after it has a label."""
+    cluster = PaperCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Site())
+    cluster.grow(1)
+    assert [] == [each for each in cluster.settle() if isinstance(each, Move)]
+    cluster.site = in_three_zones
+    cluster.settle()
+    assert cluster.carried()[6] > 0
+
+
+def test_replicas_leave_a_shared_host_while_zones_are_missing() -> None:
+    """A missing zone does not delay the rule that two replicas never share a host."""
+    cluster = PaperCluster(6, 15)
+    cluster.site = lambda node: Site(zone="a", host="h") if node < 2 else Site()
+    cluster.settle()
+    assert [] == [voters for voters in cluster.voters.values() if {0, 1} <= set(voters)]
+
+
+def labelled(label: str, values: str) -> Directory:
+    """Returns a cluster whose first three nodes hold both shards. Each node has one letter of `values` as its label, or none for `-`."""
+    entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in range(1, len(values) + 1)]
+    nodes = [entry.labelled({label: value.strip("-")}) for entry, value in zip(entries, values, strict=True)]
+    return replace(first_directory(ClusterId(1), entries[:3], 1), nodes={entry.node: entry for entry in nodes})
+
+
+@pytest.mark.parametrize("label", ["zone", "rack", "host"])
+def test_status_reports_shards_that_depend_on_one_failure_domain(label: str) -> None:
+    """Two of three voters share a domain, as they do after a third domain was lost and healed."""
+    assert [f"a failure of {label} a would stop shards 0-1: it holds at least half of their voters"] == cluster_info(
+        labelled(label, "aabc"), {}
+    ).notices
+
+
+@pytest.mark.parametrize("values", ["abca", "aaaa", "----"])
+def test_status_is_silent_where_no_spread_is_lost(values: str) -> None:
+    """The voters are in three zones, or the cluster has one zone or none."""
+    assert [] == cluster_info(labelled("zone", values), {}).notices
+
+
+@pytest.mark.parametrize("label", ["zone", "rack"])
+def test_status_names_the_nodes_that_lack_a_label(label: str) -> None:
+    """The operator learns why no replica moves."""
+    [notice] = cluster_info(labelled(label, "a-b-"), {}).notices
+    assert notice.startswith(f"the label {label} is missing on n2, n4:")

@@ -1,0 +1,74 @@
+"""What `raftcache backup` and `import` decide without a cluster."""
+
+from dataclasses import replace
+from io import BytesIO
+from pathlib import Path
+
+from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, requests_of
+from raftcache.cli.data.export_import import BATCH_LINES, _batches
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations import Put
+from raftcache.statemachine.operations.internal.restore import SavedKey
+from raftcache.statemachine.tables.namespaces import FIRST_NAMED, Namespace
+from raftcache.storage.backup.archive import Archive
+from tests.cli.conftest import Run
+from tests.framework.statemachine.shard import Shard
+
+
+def saved(location: Path, name: str, *puts: Put, cluster: int = 1, now_ms: int = 0) -> Archive:
+    (shard := Shard()).run(Put(b"k", b""), *puts)
+    archive = Archive(str(location), name)
+    archive.save_states([shard.records], cluster=cluster, settings={}, now_ms=now_ms)
+    return archive
+
+
+def restored(archive: Archive) -> list[SavedKey]:
+    manifest = archive.manifest()
+    (shard,) = manifest.shards.values()
+    requests = [each for columns in archive.read_shard(shard) for each in requests_of(manifest, shard.head, columns)]
+    return [
+        SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms)
+        for each in requests
+        for of in each.keys
+    ]
+
+
+def test_the_newest_backup_is_meant(run: Run, tmp_path: Path) -> None:
+    """By time, not by name."""
+    for name, now_ms in {"a": 1, "b": 3, "c": 2}.items():
+        saved(tmp_path, name, now_ms=now_ms)
+    assert f"verified {tmp_path}/b:" in run("backup", "verify", str(tmp_path)).stdout
+
+
+def test_backups_of_two_clusters_need_a_name(run: Run, tmp_path: Path) -> None:
+    """A timer may have saved the new, empty cluster."""
+    saved(tmp_path, "full")
+    saved(tmp_path, "empty", cluster=2)
+    assert "name one" in run("backup", "verify", str(tmp_path)).stderr
+
+
+def test_a_key_keeps_its_version_and_sliding_ttl(tmp_path: Path) -> None:
+    """From the record to the request."""
+    archive = saved(tmp_path, "one", Put(b"k", b"v", ttl_ms=500, ttl_kind=TtlKind.SLIDING))
+    assert [SavedKey(b"k", b"v", 2, 500, 500)] == restored(archive)
+
+
+def test_a_block_of_small_keys_fills_several_requests(tmp_path: Path) -> None:
+    """Each key is in one of them."""
+    archive = saved(tmp_path, "one", *[Put(b"%d" % number, b"") for number in range(REQUEST_KEYS_MAX)])
+    assert REQUEST_KEYS_MAX + 1 == len(restored(archive))
+
+
+def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
+    """One shard has not heard of a namespace in which another has keys."""
+    manifest = saved(tmp_path, "one").manifest()
+    (old,) = manifest.shards.values()
+    listed = [Namespace(), Namespace(number=FIRST_NAMED, name="new")]
+    manifest.shards[8] = replace(old, head=replace(old.head, namespaces_epoch=1, namespaces=listed))
+    assert listed == manifest.namespaces
+
+
+def test_an_import_of_several_batches_has_every_line() -> None:
+    """Once, and in order."""
+    file = BytesIO(b'{"key": "k", "value": ""}\n' * (BATCH_LINES + 1))
+    assert list(range(1, BATCH_LINES + 2)) == [number for batch in _batches(file, lambda _: False) for number in batch]

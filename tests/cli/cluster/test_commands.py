@@ -1,0 +1,397 @@
+"""Commands for operators, against a node that answers as it is told."""
+
+import json
+import threading
+
+import pytest
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.metadata import DirectoryNode, first_directory
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.errors import (
+    Corruption,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftCacheError,
+    Unauthenticated,
+    Unavailable,
+)
+from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
+from tests.cli.conftest import Run
+from tests.framework.cli.fake_admin import CLUSTER, A, B, C, FakeAdmin, small_cluster
+
+DEAD = "127.0.0.1:9"
+"""Nobody listens there."""
+
+
+def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) -> None:
+    """And shows nodes, shards and how many may fail."""
+    result = run("status", "--endpoint", admin.address)
+    assert Exit.OK == result.exit_code
+    assert f"cluster {CLUSTER}: healthy; any 1 more node may fail; feature level 1" in result.stdout
+    assert "catalog  n1" in result.stdout
+    assert "n1 n2 n3" in result.stdout
+
+
+def test_status_shows_which_build_each_node_runs(run: Run, admin: FakeAdmin) -> None:
+    """Both builds may serve in one cluster. A node of an older release does not say."""
+    nodes = admin.clusters[0].nodes
+    nodes[0].build, nodes[1].build = "compiled", "interpreted"
+    lines = run("status", "--endpoint", admin.address).stdout.splitlines()
+    for name, version in (("n1", ".dev (compiled) "), ("n2", ".dev (interpreted) "), ("n3", ".dev  ")):
+        assert any(line.startswith(name) and version in line for line in lines), name
+    document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)
+    assert ["compiled", "interpreted", None] == [node["build"] for node in document["nodes"]]
+
+
+def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin) -> None:
+    """The nodes know which settings there are, so a command of an older release can change those of a newer one."""
+    result = run("cluster", "set", "read-leases", "on", "--endpoint", admin.address)
+    assert (Exit.OK, "is on now\n") == (result.exit_code, result.stdout)
+    assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
+    admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
+    heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
+    assert heading.endswith("feature level 1; heal off; read-leases on")
+
+
+def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:
+    """Who does not answer, who is behind, who learns, what waits."""
+    (cluster,) = admin.clusters
+    cluster.healthy, cluster.failure_tolerance = False, 0
+    cluster.findings.add(severity="problem", text="node n3 does not answer")
+    cluster.findings.add(severity="notice", text="node n1: a certificate expires")
+    cluster.nodes[2].alive = False
+    shard = cluster.shards[1]
+    shard.leader, shard.change, shard.failure_tolerance = 0, "move, waits", -1
+    shard.ClearField("keys")
+    shard.replicas[1].lag_entries = 12
+    shard.replicas[2].role, shard.replicas[2].membership = "unknown", "learner"
+    result = run("status", "--endpoint", admin.address)
+    assert Exit.UNHEALTHY == result.exit_code
+    for text in (
+        "UNHEALTHY; no more nodes may fail",
+        "DOWN",
+        "NONE",
+        "LOST",
+        "n2(12 behind)",
+        "n3(learner,no answer)",
+        "move, waits",
+    ):
+        assert text in result.stdout, text
+    assert "problems:\n  node n3 does not answer" in result.stdout
+    assert "soon:\n  node n1: a certificate expires" in result.stdout
+    assert Exit.UNHEALTHY == run("status", "-o", "json", "--endpoint", admin.address).exit_code
+
+
+def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run, admin: FakeAdmin) -> None:
+    """Ids, terms, indexes and counts are text."""
+    document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)
+    assert ("raftcache.status/v1", str(CLUSTER), True) == (document["schema"], document["cluster"], document["healthy"])
+    shard = document["shards"][1]
+    assert ([[0, 16384]], "12", "n1", str(A)) == (
+        shard["ranges"],
+        shard["keys"],
+        shard["leader_name"],
+        shard["leader_node"],
+    )
+
+    def numbers(value: object) -> list[int]:
+        if isinstance(value, dict):
+            return [number for each in value.values() for number in numbers(each)]
+        if isinstance(value, list):
+            return [number for each in value for number in numbers(each)]
+        return [value] if isinstance(value, int) else []
+
+    assert max(numbers(document)) < 2**32
+
+
+def test_a_large_cluster_shows_the_shards_that_need_attention(run: Run, admin: FakeAdmin) -> None:
+    """A screen is enough at 3 am; all of them are in `shard list`."""
+    (cluster,) = admin.clusters
+    for number in range(2, 100):
+        cluster.shards.add().CopyFrom(cluster.shards[1])
+        cluster.shards[number].shard = number
+    cluster.shards[77].leader = 0
+    lines = run("status", "--endpoint", admin.address).stdout.splitlines()
+    assert ["77"] == [line.split()[0] for line in lines if "16384" in line]
+    assert any(line.startswith("99 more shards") for line in lines)
+    listed = run("shard", "list", "--endpoint", admin.address).stdout.splitlines()
+    assert 101 == len(listed)
+
+
+def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin) -> None:
+    """A thousand lines about one disk would hide the line that says which. In JSON each shard has its own."""
+    problems = [*(f"shard {shard} refuses writes: the disk is full on n1" for shard in range(1024)), "node n1: no room"]
+    admin.clusters[0].problems.extend(problems)
+    admin.clusters[0].findings.extend(admin_pb2.Finding(severity="problem", text=text) for text in problems)
+    said = run("status", "--endpoints", admin.address).stdout
+    assert said.endswith(
+        "problems:\n  shard 0 refuses writes: the disk is full on n1 (and 1023 more shards)\n  node n1: no room\n"
+    )
+    assert problems == json.loads(run("status", "-o", "json", "--endpoints", admin.address).stdout)["problems"]
+
+
+def test_the_next_endpoint_is_asked_where_one_does_not_answer(run: Run, admin: FakeAdmin) -> None:
+    """One of them lives: that is enough."""
+    assert Exit.OK == run("status", "--endpoints", f"{DEAD},{admin.address}").exit_code
+
+
+def test_where_no_node_answers_each_is_named_with_its_reason(run: Run) -> None:
+    """Who is told one reason only begins to search at the wrong end."""
+    addresses = (DEAD, "127.0.0.1:8")
+    result = run("status", "--endpoints", ",".join(addresses))
+    assert Exit.UNAVAILABLE == result.exit_code
+    assert all(f"cannot connect: {address}: " in result.stderr for address in addresses)
+
+
+def test_what_is_changed_is_the_cluster_that_was_looked_at(run: Run, admin: FakeAdmin) -> None:
+    """Its id goes along, so that a node of another one refuses."""
+    run("node", "remove", "n3", "--endpoint", admin.address)
+    assert ["", str(CLUSTER)] == admin.meant
+
+
+def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does not end with the first failure; Ctrl-C ends it."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
+    naps = []
+
+    def nap(seconds: float) -> None:
+        naps.append(seconds)
+        admin.cluster_error = None
+        if len(naps) == 2:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("raftcache.cli.cluster.status.time.sleep", nap)
+    result = run("status", "--watch", "--interval", "7s", "--endpoint", admin.address)
+    assert ([7.0, 7.0], Exit.INTERRUPTED) == (naps, result.exit_code)
+    assert "does not belong to a cluster yet" in result.stderr
+    assert "healthy" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (PreconditionFailed("the quorum would be at risk"), Exit.PRECONDITION),
+        (InvalidRequest("there is no such thing"), Exit.USAGE),
+        (PermissionDenied("not you"), Exit.PERMISSION),
+        (Unauthenticated("who are you"), Exit.PERMISSION),
+        (Overloaded("later"), Exit.UNAVAILABLE),
+        (Unavailable("no leader"), Exit.UNAVAILABLE),
+        (Corruption("damaged"), Exit.UNKNOWN),
+        (RaftCacheError("of a newer release"), Exit.UNKNOWN),
+    ],
+    ids=lambda value: value.reason if isinstance(value, RaftCacheError) else None,
+)
+def test_what_a_node_refuses_becomes_an_exit_code_and_its_own_words(
+    error: RaftCacheError, code: Exit, run: Run, admin: FakeAdmin
+) -> None:
+    """Of a change; what may have been done is never called a failure."""
+    admin.error = error
+    result = run("leader", "transfer", "1", "--endpoint", admin.address)
+    assert (code, "") == (result.exit_code, result.stdout)
+    assert error.message in result.stderr
+
+
+def test_a_change_that_is_not_answered_in_time_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
+    """It may be under way."""
+    admin.held = threading.Event()
+    result = run("leader", "transfer", "1", "--endpoint", admin.address, "--timeout", "500ms")
+    admin.held.set()
+    assert Exit.UNKNOWN == result.exit_code
+    assert "may be under way" in result.stderr
+
+
+def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
+    """Both lead to the same request."""
+    for node in ("n2", str(B)):
+        assert Exit.OK == run("leader", "transfer", "1", "--to", node, "--endpoint", admin.address).exit_code
+    assert [admin_pb2.TransferLeaderRequest(shard=1, target_node=B)] * 2 == admin.changes
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        (("leader", "transfer", "1", "--to", "n9"), Exit.NOT_FOUND, "n1 ("),
+        (("leader", "transfer", "9"), Exit.NOT_FOUND, "raftcache shard list"),
+        (("node", "remove", "n9"), Exit.NOT_FOUND, "n1 ("),
+        (("shard", "replicas", "add", "1", "twin"), Exit.USAGE, "by its id"),
+    ],
+)
+def test_what_does_not_exist_is_said_before_anything_is_asked(
+    arguments: tuple[str, ...], code: Exit, words: str, run: Run, admin: FakeAdmin
+) -> None:
+    """With what there is instead. A name that two nodes have is none."""
+    for node in (1, 2):
+        admin.clusters[0].nodes.add(node=node, name="twin")
+    result = run(*arguments, "--endpoint", admin.address)
+    assert (code, []) == (result.exit_code, admin.changes)
+    assert words in result.stderr
+
+
+# --- init and nodes -----------------------------------------------------------------------------------------------
+
+
+def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
+    """As words or as a list; the cluster's id is shown, once every shard has a leader."""
+    peers = ["a:1", "b:1", "c:1"]
+    for arguments in (("--peers", "a:1,b:1,c:1"), ("a:1", "b:1", "c:1")):
+        admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+        electing = small_cluster()
+        electing.shards[0].leader = 0
+        admin.clusters = [electing, electing, small_cluster()]
+        result = run("init", "--endpoint", admin.address, "--shards", "4", *arguments)
+        assert (Exit.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
+        assert 1 == len(admin.clusters), "it looked until all was well"
+        assert "leader" not in result.stderr
+    assert [admin_pb2.InitRequest(peer_addresses=peers, shards=4)] * 2 == admin.changes
+
+
+def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: FakeAdmin) -> None:
+    """A cluster that exists already stays as it is."""
+    command = ("init", "--for-restore", "--endpoint", admin.address, "127.0.0.1:7401")
+    assert "is open to clients" in run(*command).stderr
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
+    assert "refuses clients until" in run(*command).stdout
+    assert [True] == [request.for_restore for request in admin.changes]
+
+
+def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
+    """It is a member though only the others were named: two nodes would stand no failure, three do."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
+    assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
+
+
+def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:
+    """Without --shards the nodes pick the number."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.clusters = [small_cluster()]
+    for node in admin.clusters[0].nodes:
+        node.host = "only"
+    result = run("init", "--endpoint", admin.address, "--peers", "a:1")
+    assert [admin_pb2.InitRequest(peer_addresses=["a:1"])] == admin.changes
+    assert "An idle replica costs" in result.stdout
+    assert "these nodes share 1 host," in result.stderr
+
+
+@pytest.mark.slow
+def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdmin) -> None:
+    """The cluster is made all the same. It does not look for longer than half of what is left of the timeout."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    electing = small_cluster()
+    electing.shards[0].leader = 0
+    admin.clusters = [electing]
+    result = run("init", "--endpoint", admin.address, "--peers", "a:1", "--timeout", "4")
+    assert (Exit.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
+    assert "not every shard has a leader yet" in result.stderr
+
+
+def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmin) -> None:
+    """The number that the nodes would refuse is refused before they are asked, with the numbers that are possible."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    refused = run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX + 1))
+    assert Exit.USAGE == refused.exit_code
+    assert f"{SHARDS_MAX + 1} is not in the range 1<=x<={SHARDS_MAX}" in refused.stderr
+    assert [] == admin.changes
+    assert Exit.OK == run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX)).exit_code
+    member = DirectoryNode(NodeId(A), "a", "a:1", "", "")
+    assert SHARDS_MAX + 1 == len(first_directory(ClusterId(CLUSTER), [member], SHARDS_MAX).shards), "and the catalog"
+
+
+def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None:
+    """Three times in all."""
+    admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.error = OutcomeUnknown("a node was silent")
+    result = run("init", "--endpoint", admin.address, "a:1")
+    assert (Exit.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))
+
+
+def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: FakeAdmin) -> None:
+    """A member answers at the host's address, and the cluster is not finished all the same."""
+    admin.clusters = [cluster := small_cluster()]
+    cluster.nodes[0].host = cluster.nodes[1].host = "h1"
+    cluster.nodes[0].alive = False
+    arguments = ("init", "--endpoint", admin.address, cluster.nodes[0].peer_address)
+    assert "made cluster" in run(*arguments).stdout
+    admin.error = PreconditionFailed("the node belongs to a cluster already")
+    assert "nothing was changed" in run(*arguments).stdout
+
+
+def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAdmin) -> None:
+    """The same nodes: fine. Other nodes: refused, with the command that is meant."""
+    peers = ",".join(node.peer_address for node in small_cluster().nodes)
+    result = run("init", "--endpoint", admin.address, "--peers", peers, "-o", "json")
+    assert {"schema": "raftcache.init/v1", "cluster": str(CLUSTER), "made": False} == json.loads(result.stdout)
+    result = run("init", "--endpoint", admin.address, "--peers", peers, "--shards", "5")
+    assert (Exit.OK, "the cluster has 1 shards, not 5; their number stays\n") == (result.exit_code, result.stderr)
+    result = run("init", "--endpoint", admin.address, "--peers", f"{peers},x:1")
+    assert Exit.PRECONDITION == result.exit_code
+    assert "raftcache node join" in result.stderr
+    assert [] == admin.changes
+
+
+def test_join_prints_what_the_cluster_did(run: Run, admin: FakeAdmin) -> None:
+    """A member's address, typed by mistake, must not look as if the cluster had grown."""
+    assert "is a member already\n" == run("node", "join", "127.0.0.1:7431", "--endpoint", admin.address).stdout
+
+
+def test_nodes_are_listed_taken_in_and_let_go(run: Run, admin: FakeAdmin) -> None:
+    """Ids are text in JSON."""
+    listed = json.loads(run("node", "list", "-o", "json", "--endpoint", admin.address).stdout)["nodes"]
+    assert [str(A), str(B), str(C)] == [node["node"] for node in listed]
+    joined = run("node", "join", "127.0.0.1:7431", "-o", "json", "--endpoint", admin.address)
+    assert str(C) == json.loads(joined.stdout)["node"]
+    assert "was removed" in run("node", "remove", "n3", "--dry-run", "--endpoint", admin.address).stdout
+    assert [
+        admin_pb2.JoinNodeRequest(peer_address="127.0.0.1:7431"),
+        admin_pb2.RemoveNodeRequest(node=C, dry_run=True),
+    ] == admin.changes
+
+
+# --- Replicas -----------------------------------------------------------------------------------------------------
+
+
+def test_a_key_is_located_with_who_holds_it(run: Run, admin: FakeAdmin) -> None:
+    """Binary keys too."""
+    result = run("shard", "locate", "--key-b64", "AP8=", "-o", "json", "--endpoint", admin.address)
+    document = json.loads(result.stdout)
+    assert ({"b64": "AP8="}, 2780, 1, "n1", ["n1", "n2", "n3"]) == (
+        document["key"],
+        document["slot"],
+        document["shard"],
+        document["leader_name"],
+        document["replica_names"],
+    )
+    assert [admin_pb2.LocateKeyRequest(key=b"\x00\xff")] == admin.changes
+
+
+@pytest.mark.parametrize(
+    ("action", "nodes", "request_"),
+    [
+        ("add", ("n3",), {"node": C}),
+        ("remove", ("n3",), {"node": C}),
+        ("promote", ("n3",), {"node": C}),
+        ("move", ("n3", "n2"), {"node": C, "target_node": B}),
+    ],
+)
+def test_each_change_of_a_replica_is_asked_for_as_named(
+    action: str, nodes: tuple[str, ...], request_: dict[str, int], run: Run, admin: FakeAdmin
+) -> None:
+    """A dry run is one."""
+    result = run("shard", "replicas", action, "1", *nodes, "--dry-run", "--wait", "--endpoint", admin.address)
+    assert (Exit.OK, "will change\n") == (result.exit_code, result.stdout)
+    number = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}")
+    assert [admin_pb2.ChangeReplicasRequest(shard=1, action=number, dry_run=True, **request_)] == admin.changes
+
+
+def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:
+    """The command line is upgraded before the nodes."""
+    assert "release may be too old" in run("ops", "list", "--endpoint", admin.address).stderr
+
+
+def test_the_example_of_a_peer_address_has_the_peer_port(run: Run) -> None:
+    """Who follows the advice must not arrive at the client port."""
+    assert '"127.0.0.1:7401"' in run("node", "join", "n4", "--endpoint", DEAD).stderr

@@ -1,0 +1,194 @@
+"""`raftcache events`, `doctor` and `support bundle`."""
+
+import json
+import shutil
+import socket
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from zipfile import ZipFile
+
+import pytest
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster import events
+from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, Examined, judge
+from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.config.settings import Config, Telemetry, Tls
+from raftcache.server.system_facts import file_system_of, public_settings
+from raftcache.telemetry.facts import Facts
+from tests.cli.conftest import Run
+from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.processes.cluster import running, wait_until
+
+SETTINGS = public_settings(Config())
+SOUND = Facts(
+    version="1", build="compiled", python="3", kernel="6", cores=8, wall_ms=1000, settings=SETTINGS,
+    file_system="ext4", disk_bytes=100 << 30, disk_free_bytes=50 << 30, files_max=65536, files_open=50,
+    memory_limit_bytes=8 << 30, memory_free_bytes=7 << 30, memory_reserve_bytes=1 << 29,
+)  # fmt: skip
+
+
+def complaints(third: Examined) -> list[tuple[str, str]]:
+    results = judge([Examined("n1", SOUND, "1"), Examined("n2", SOUND, "2"), third], [])
+    assert all(result.advice for result in results if result.verdict != OK)
+    return [(result.check, result.verdict) for result in results if result.verdict != OK]
+
+
+@pytest.mark.parametrize(
+    ("fault", "check", "verdict"),
+    [
+        ({"disk_free_bytes": 5 << 30}, "disk", WARNING),
+        ({"disk_free_bytes": 1 << 20}, "disk", FAILURE),
+        ({"file_system": "tmpfs"}, "disk", WARNING),
+        ({"sync_ms": 30}, "disk", WARNING),
+        ({"sync_ms": 3000}, "disk", FAILURE),
+        ({"files_max": 1024}, "limits", WARNING),
+        ({"files_open": 65000}, "limits", FAILURE),
+        ({"memory_free_bytes": 1 << 29}, "limits", WARNING),
+        ({"memory_free_bytes": 1}, "limits", FAILURE),
+        ({"certificate_notices": ["soon"], "certificates_end_ms": 2000}, "certificates", WARNING),
+        ({"certificate_notices": ["over"], "certificates_end_ms": 999}, "certificates", FAILURE),
+        ({"build": "interpreted"}, "versions", WARNING),
+        ({"unreachable": ["1"]}, "ports", FAILURE),
+        ({"settings": SETTINGS | {"raft.tick_ms": 50}}, "config", FAILURE),
+        ({"settings": SETTINGS | {"tls.insecure": True}}, "config", WARNING),
+        ({"settings": SETTINGS | {"tls.client_cert": "a"}}, "config", WARNING),
+        ({"settings": SETTINGS | {"storage.scrub_bytes_per_second": 0}}, "config", WARNING),
+    ],
+)
+def test_doctor_finds_each_fault_and_nothing_else(fault: dict[str, Any], check: str, verdict: str) -> None:
+    """One of three nodes has it."""
+    assert [(check, verdict)] == complaints(Examined("n3", replace(SOUND, **fault)))
+
+
+@pytest.mark.parametrize(("offset_ms", "off"), [((900, 910), 1), ((-910, -900), 1), ((-10, 5000), 0), ((90, 99), 0)])
+def test_a_slow_answer_is_no_wrong_clock(offset_ms: tuple[int, int], off: int) -> None:
+    """Only the node that is surely off is named."""
+    assert off * [("clocks", WARNING)] == complaints(Examined("n3", SOUND, offset_ms=offset_ms))
+
+
+def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path) -> None:
+    """It leaves nothing behind, which would make the directory somebody else's."""
+
+    def failed(*settings: str) -> list[str]:
+        free = [f"listen.{port}=127.0.0.1:0" for port in ("client", "peer", "admin")]
+        done = run("doctor", "-ojson", *(f"--set={each}" for each in (*free, f"node.data_dir={tmp_path}", *settings)))
+        found = [each["check"] for each in json.loads(done.stdout)["results"] if each["verdict"] == FAILURE]
+        assert (Exit.UNHEALTHY if found else Exit.OK) == done.exit_code
+        return found
+
+    assert "ports" not in failed()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "ports" in failed(f"listen.peer=127.0.0.1:{taken.getsockname()[1]}")
+    assert ["config"] == failed("raft.tick=1")
+    assert ["disk"] == failed(f"node.data_dir={tmp_path}/no/such")
+    assert ["certificates"] == failed(f"tls.client_cert={__file__}", f"tls.client_key={__file__}")
+    assert [] == list(tmp_path.iterdir())
+
+
+def test_doctor_knows_the_disk_reserve_of_a_host(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Room that is plenty for one node has four refuse every write."""
+    usage = shutil.disk_usage(tmp_path)._replace(total=1 << 30, free=900 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    assert (
+        "writes stop at 1,024 MiB" in run("doctor", "--set=node.processes=4", f"--set=node.data_dir={tmp_path}").stdout
+    )
+
+
+def test_doctor_tries_the_ports_of_every_process(run: Run, tmp_path: Path) -> None:
+    """No setting names those of a host's second node."""
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        settings = ("node.processes=2", f"node.data_dir={tmp_path}", f"listen.client=127.0.0.1:{port - 20}")
+        assert f"cannot listen on 127.0.0.1:{port}" in run("doctor", *(f"--set={each}" for each in settings)).stdout
+
+
+def test_the_innermost_mount_counts(tmp_path: Path) -> None:
+    """Not one whose name merely begins alike."""
+    mounts = tmp_path / "mounts"
+    mounts.write_text("a /my\\040data nfs4 rw\nb / ext4 rw\nc /my\\040data/n tmpfs rw\n")
+    assert "nfs4" == file_system_of(Path("/my data/n1"), mounts)
+
+
+def test_free_text_in_settings_is_hidden() -> None:
+    """URLs carry passwords."""
+    config = Config(tls=Tls(peer_key="secret"), telemetry=Telemetry(otlp_endpoint="https://me:secret@collector"))
+    assert "secret" not in str(public_settings(config))
+
+
+def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
+    """Only its owner reads it, and it replaces no file."""
+    path = tmp_path / "bundle.zip"
+    assert 0 == here("put", "secret-key", "secret-value").exit_code
+
+    def complete() -> bool:
+        path.unlink(missing_ok=True)
+        return not json.loads(here("support", "bundle", str(path), "-ojson").stdout)["missing"]
+
+    wait_until(complete, "all nodes to answer")
+    assert 0 == here("del", "secret-key").exit_code
+    assert Exit.USAGE == here("support", "bundle", str(path)).exit_code
+    assert 0o600 == path.stat().st_mode & 0o777
+    with ZipFile(path) as archive:
+        files = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert 3 <= sum("raftcache_build_info" in content for content in files.values())
+    assert "node_started" in files["events.txt"]
+    assert "secret-" not in str(files)
+
+
+def test_a_bundle_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path) -> None:
+    """A part that the node does not give is named, and the other parts are there."""
+    admin.clusters[0].findings.add(severity="problem", text="a record is damaged")
+    done = run("support", "bundle", str(tmp_path / "b.zip"), "--endpoints", admin.address, "-ojson")
+    assert "events" in json.loads(done.stdout)["missing"]
+    with ZipFile(tmp_path / "b.zip") as archive:
+        assert b"a record is damaged" in archive.read("status.txt")
+
+
+@pytest.mark.parametrize(("option", "hint"), [("--event=leader_elect", "leader_elected"), ("--since=noon", "10m")])
+def test_a_wrong_filter_is_refused(run: Run, option: str, hint: str) -> None:
+    """An empty list would say that nothing has happened."""
+    done = run("events", option)
+    assert (Exit.USAGE, True) == (done.exit_code, hint in done.stderr)
+
+
+def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also one that comes late, and after an outage."""
+    answers = iter([[2, 4], Failure("no node answers"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
+
+    def ask(*_: object) -> admin_pb2.ListEventsResponse:
+        if isinstance(answer := next(answers), BaseException):
+            raise answer
+        return admin_pb2.ListEventsResponse(events=[{"time_ms": each, "name": str(each)} for each in answer])
+
+    monkeypatch.setattr(events, "_ask", ask)
+    monkeypatch.setattr(events, "FOLLOW_SECONDS", 0)
+    assert "2435" == "".join(line[-1] for line in run("events", "-f", "--limit=2").stdout.splitlines())
+
+
+@pytest.mark.long
+def test_the_last_node_tells_the_story(run: Run, tmp_path: Path) -> None:
+    """Two of three nodes are wiped, and the third is killed and started again."""
+    with running(tmp_path, shards=2, settings={"telemetry.otlp_endpoint": "http://me:secret@a:1"}) as cluster:
+        last, *lost = cluster.nodes
+
+        def ask(*command: str) -> Any:
+            return json.loads(run(*command, "-ojson", "--endpoints", last.address).stdout)
+
+        ask("node", "label", "n2", "--rack=r1", "--reason=it has moved")
+        wait_until(lambda: "it has moved" in (last.data / "events.log").read_text(), "the event of the op")
+        wait_until(lambda: (last.data / "events.log").read_text().count("joined_cluster") == 3, "the copies")
+        for node in lost:
+            node.kill()
+            shutil.rmtree(node.data)
+        expected = {"node_down", "quorum_lost"}
+        wait_until(lambda: expected <= {each["code"] for each in ask("status")["findings"] if each["since"]}, "times")
+        last.kill()
+        last.start()
+        assert ["n1", "n2", "n3"] == sorted(each["node"] for each in ask("events", "--event=joined_cluster")["events"])
+        assert not ask("doctor")["ok"]
+        missing = ask("support", "bundle", str(tmp_path / "b.zip"))["missing"]
+        assert ["nodes/n2", "nodes/n3"] == sorted(part.partition("-")[0] for part in missing)
+        with ZipFile(tmp_path / "b.zip") as archive:
+            assert not any(b"secret" in archive.read(name) for name in archive.namelist())

@@ -1,0 +1,178 @@
+"""`raftcache verify` and `raftcache log dump` on what a real node left behind, sound and damaged."""
+
+import json
+import os
+import random
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcache import Client
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.lmdb.records import page_bytes
+from raftcache.storage.lmdb.state import ChildVerifier
+from raftcache.storage.state.checkpoint_file import BlockDigest, decode_header
+from tests.cli.conftest import Run
+from tests.framework.processes.cluster import running
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    settings = {"storage.segment_bytes": "8MiB"}
+    with running(tmp_path_factory.mktemp("verify"), nodes=1, shards=1, settings=settings) as cluster:
+        with Client(cluster.nodes[0].address) as client:
+            for number in range(30):
+                client.put(f"key{number:02}", b"secret%02d" % number)
+        assert 0 == cluster.nodes[0].stop()
+        return cluster.nodes[0].data
+
+
+@pytest.fixture
+def data(original: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(original, tmp_path / "data"))
+
+
+@pytest.fixture
+def digests_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Saves a process for each state whose digest is right."""
+    monkeypatch.setattr(ChildVerifier, "verify", lambda *_: None)
+
+
+def stamps(data: Path) -> dict[Path, int]:
+    return {path: path.stat().st_ctime_ns for path in (data, *data.rglob("*"))}
+
+
+def verified(run: Run, data: Path) -> Any:
+    before = stamps(data)
+    result = run("verify", str(data), "-o", "json")
+    assert before == stamps(data)
+    assert result.stdout, result.stderr
+    found = json.loads(result.stdout)
+    assert (Exit.OK if found["verdict"] == "sound" else Exit.UNHEALTHY) == result.exit_code
+    return found
+
+
+def flip(path: Path, offset: int = 40) -> None:
+    content = bytearray(path.read_bytes())
+    content[offset] ^= 1
+    path.write_bytes(content)
+
+
+def damage_entry(data: Path) -> None:
+    segment = min(data.glob("log/*.wal"))
+    flip(segment, segment.read_bytes().index(b"secret10"))
+
+
+@pytest.mark.slow
+def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
+    """Not even LMDB's lock file is touched."""
+    found = verified(run, data)
+    assert ("sound", []) == (found["verdict"], found["damage"])
+    assert [True, True] == [each["live"] == each["reaches"] == each["log_end"] for each in found["replicas"]]
+
+
+@pytest.mark.usefixtures("digests_only")
+@pytest.mark.parametrize(
+    ("patterns", "verdict"),
+    [
+        ("identity.json directory.json log/hard_state.a", "repairs_itself"),
+        ("replicas/*/live/data.mdb", "repairs_itself"),
+        ("replicas/*/checkpoints/*/header.json", "repairs_itself"),
+        ("replicas/*/checkpoints/*/state replicas/*/clean", "needs_peers"),
+        ("log/hard_state.*", "needs_replacing"),
+        ("identity.json*", "needs_replacing"),
+    ],
+)
+def test_verdict_says_what_to_do(run: Run, data: Path, patterns: str, verdict: str) -> None:
+    """Each damaged file is named, and no other."""
+    paths = [path for pattern in patterns.split() for path in data.glob(pattern)]
+    for path in paths:
+        flip(path)
+    found = verified(run, data)
+    assert verdict == found["verdict"]
+    assert {str(path).removesuffix(".mirror") for path in paths} == {each["file"] for each in found["damage"]}
+    assert [0, 1] == [each["shard"] for each in found["replicas"]]
+
+
+@pytest.mark.usefixtures("digests_only")
+def test_lost_entries_are_named(run: Run, data: Path) -> None:
+    """They are lost only once no state has them."""
+    lines = run("log", "dump", str(data), "--shard", "1").stdout.splitlines()
+    first = next(line for line in lines if "key10" in line).split()[1]
+    damage_entry(data)
+    assert "repairs_itself" == verified(run, data)["verdict"]
+    for marker in data.glob("replicas/*/clean"):
+        marker.unlink()
+    assert f"entries {first} to {lines[-1].split()[1]}" in run("verify", str(data)).stdout
+
+
+def test_state_that_kills_its_reader_is_a_finding(run: Run, data: Path) -> None:
+    """With a right digest, so that LMDB gets to map it."""
+    for marker in data.glob("replicas/*/clean"):
+        marker.unlink()
+    state = max(data.glob("replicas/*/checkpoints/*/state"))
+    content = bytearray(state.read_bytes())
+    # The only leaf lists its records from byte 16 on. The first one now lies beyond the file.
+    content[2 * page_bytes() + 17] = 0xF0
+    state.write_bytes(content)
+    digest, header = BlockDigest(), state.with_name("header.json")
+    digest.update(bytes(content))
+    header.write_bytes(replace(decode_header(header.read_bytes(), source=""), digest=digest.digest()).encode())
+    (found,) = verified(run, data)["damage"]
+    assert "died of SIG" in found["reason"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("digests_only")
+@pytest.mark.parametrize(
+    "seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)], ids=["few", "many"]
+)
+def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds: range) -> None:
+    """Files become noise, other files, directories or pipes, or vanish."""
+    sound = sorted(path for path in original.rglob("*") if path.is_file())
+    for seed in seeds:
+        dice = random.Random(seed)
+        for source in dice.sample(sound, dice.randint(1, 6)):
+            path, content = data / source.relative_to(original), source.read_bytes()
+            path.unlink()
+            cut = content[: dice.randrange(4000)]
+            garbage = [b"", b"[]", b"[" * 9999, cut, cut + dice.randbytes(999), dice.choice(sound).read_bytes()]
+            if dice.random() < 0.8:
+                path.write_bytes(dice.choice(garbage))
+            elif dice.random() < 0.5:
+                (os.mkdir if dice.random() < 0.5 else os.mkfifo)(path)
+        verified(run, data)
+        assert isinstance(run("log", "dump", str(data)).exception, SystemExit | None), seed
+        shutil.rmtree(data)
+        shutil.copytree(original, data)
+
+
+def test_other_directories_are_refused(run: Run, data: Path) -> None:
+    """One that is no node's, and one whose node runs: files that change would look damaged."""
+    assert Exit.USAGE == run("verify", str(data / "log")).exit_code
+    with closing(OsDisk().open(str(data / "lock"))) as lock:
+        assert lock.lock()
+        assert Exit.PRECONDITION == run("verify", str(data)).exit_code
+
+
+def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> None:
+    """Only the damaged entry is missing."""
+    damage_entry(data)
+    before = stamps(data)
+    result = run("log", "dump", str(data))
+    assert (Exit.UNHEALTHY, before) == (result.exit_code, stamps(data))
+    assert [10] == [number for number in range(30) if f"key{number:02}" not in result.stdout]
+    assert "secret" not in result.stdout
+    _, index, _, status, *_ = next(line for line in result.stdout.splitlines() if "key11" in line).split()
+    one = run("log", "dump", str(data), "--shard", "1", "--from", index, "--to", index, "--values", "-o", "json")
+    assert ("remnant", {"text": "secret11"}) == (status, json.loads(one.stdout)["commands"][0]["value"])
+
+
+def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) -> None:
+    """As `raftcache dev` lays a node out."""
+    assert f"did you mean {data}?" in run("verify", str(data.parent)).stderr

@@ -1,0 +1,37 @@
+"""The rate limit, the bar and the threads of long transfers."""
+
+import io
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.cli.toolkit.progress import Progress
+
+
+def test_a_transfer_waits_for_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And makes up for only a quarter second of a long pause."""
+    times, pauses = iter([0, 0, 1, 100]), []
+    clock = SimpleNamespace(monotonic_ns=lambda: next(times) * 10**9)
+    monkeypatch.setattr("raftcache.cli.toolkit.progress.SystemClock", lambda: clock)
+    progress = Progress("", 3, bytes_per_second=50)
+    monkeypatch.setattr(progress, "pause", pauses.append)
+    for _ in range(3):
+        progress.advance(records=1, size=100)
+    assert [2, 3, 1.75] == pauses
+
+
+def test_a_terminal_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On standard error."""
+    monkeypatch.setattr(sys, "stderr", terminal := io.StringIO())
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    progress = Progress("saving", 4)
+    progress.run([lambda: progress.advance(records=1)], threads=1)
+    assert "25%" in terminal.getvalue()
+
+
+def test_the_first_error_stops_the_other_threads() -> None:
+    """Nobody waits an hour to be told of it."""
+    progress = Progress("", 1)
+    with pytest.raises(ZeroDivisionError):
+        progress.run([lambda: progress.pause(3600), lambda: 1 / 0], threads=2)

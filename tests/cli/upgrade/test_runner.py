@@ -1,0 +1,185 @@
+"""Rolling restarts and upgrades: when a host may stop, and what the commands make of that."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import Cluster
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.upgrade import runner
+from raftcache.cli.upgrade.plan import Finish, Restart, Rotation, Wait
+from raftcache.errors import PreconditionFailed
+from raftcache.version import VERSION
+from tests.cli.conftest import Run
+from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "LOOK_SECONDS", 0)
+
+
+def upgraded(count: int) -> Cluster:
+    """So many of the three nodes run this release."""
+    cluster = small_cluster()
+    for node in cluster.nodes[:count]:
+        node.version = VERSION
+    return cluster
+
+
+def changes_of_level(admin: FakeAdmin) -> list[object]:
+    return [change for change in admin.changes if not isinstance(change, admin_pb2.RecordRollRequest)]
+
+
+def test_next_host_waits_for_a_second_look_at_the_last() -> None:
+    """A node that answers once may be in a crash loop, or not connected to its leaders."""
+    rotation = Rotation(upgraded(0), VERSION)
+    for count, host in enumerate(("n1", "n2", "n3")):
+        assert Restart(host) == rotation.step(upgraded(count))
+        assert Wait(f"{host} is catching up") == rotation.step(upgraded(count + 1))
+    assert Finish() == rotation.step(upgraded(3))
+
+
+@pytest.mark.parametrize(
+    ("spoil", "reason"),
+    [
+        (lambda c: setattr(c.nodes[2], "alive", False), "n3 does not answer"),
+        (lambda c: setattr(c.shards[1], "leader", 0), "shard 1 has no leader"),
+        (lambda c: setattr(c.shards[1].replicas[2], "match_index", 8), "n3 is catching up"),
+        (lambda c: setattr(c.shards[1].replicas[2], "role", "pre-candidate"), "n3 is catching up"),
+        (lambda c: setattr(c.shards[1].replicas[2], "role", "unknown"), "on n3 does not run"),
+        (lambda c: setattr(c, "epoch", 2), "old directory"),
+        (lambda c: c.problems.append("a full disk"), "a full disk (--force"),
+        (lambda c: setattr(c.shards[1], "failure_tolerance", 0), "no majority without n2 (--force"),
+        (lambda c: setattr(c.nodes[2], "host", "n2"), "no majority without n2 (--force"),
+    ],
+)
+def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cluster], None], reason: str) -> None:
+    """`--force` overrides only what says so."""
+    cluster = upgraded(1)
+    spoil(cluster)
+    step = Rotation(upgraded(1), VERSION).step(cluster)
+    assert isinstance(step, Wait)
+    assert reason in step.reason
+    assert (Restart("n2") if "--force" in reason else step) == Rotation(upgraded(1), VERSION, force=True).step(cluster)
+
+
+def test_restart_that_changes_the_election_timeout_goes_on() -> None:
+    """After the first host the nodes differ, and only the next restarts mend that."""
+    cluster = upgraded(1)
+    cluster.findings.add(code="uneven_timeouts", text="nodes differ")
+    cluster.problems.append("nodes differ")
+    assert Restart("n2") == Rotation(upgraded(1), VERSION).step(cluster)
+
+
+def test_replica_that_keeps_up_with_a_load_has_caught_up() -> None:
+    """It is never level."""
+    cluster = upgraded(1)
+    cluster.shards[1].commit_index = 5_000
+    assert Restart("n2") == Rotation(upgraded(1), VERSION).step(cluster)
+
+
+def test_host_keeps_its_turn() -> None:
+    """Its operator may be stopping it just now."""
+    rotation = Rotation(upgraded(1), VERSION)
+    steps = [rotation.step(upgraded(count)) for count in (1, 0, 0)]
+    assert Restart("n2") == steps[0] == steps[2]
+
+
+def test_voter_that_is_leaving_still_counts() -> None:
+    """Its shard needs it until the change has committed."""
+    cluster = upgraded(1)
+    cluster.shards[1].replicas[1].membership, cluster.shards[1].failure_tolerance = "leaving", 0
+    step = Rotation(upgraded(1), VERSION).step(cluster)
+    assert isinstance(step, Wait)
+    assert "no majority without n2" in step.reason
+
+
+def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
+    """The upgrade is not over."""
+    rotation = Rotation(upgraded(3), VERSION)
+    assert [Wait("n3 is catching up"), Restart("n3")] == [rotation.step(upgraded(2)) for _ in range(2)]
+
+
+def test_host_has_restarted_when_all_its_nodes_have() -> None:
+    """Silence is no restart, of a node that says when it started."""
+
+    def started(*times: int) -> Cluster:
+        cluster = small_cluster()
+        cluster.nodes.add(node=4, name="n4")
+        for node, host, started_ms in zip(cluster.nodes, "abca", times, strict=True):
+            node.host, node.started_ms, node.alive = host, started_ms, bool(started_ms)
+        return cluster
+
+    rotation = Rotation(started(1, 1, 1, 1), "")
+    looks = [(1, 1, 1, 1), (0, 1, 1, 0), (2, 1, 1, 1), (2, 1, 1, 1), (2, 1, 1, 2), (2, 1, 1, 2)]
+    steps = [rotation.step(started(*times)) for times in looks]
+    assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, Restart)]
+
+
+def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
+    run: Run, admin: FakeAdmin, tmp_path: Path
+) -> None:
+    """Also if it returns before the node has stopped."""
+    admin.clusters = [upgraded(count) for count in range(4) for _ in range(3)]
+    result = run("upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
+    assert Exit.OK == result.exit_code
+    assert "n1\nn2\nn3\n" == (tmp_path / "ran").read_text()
+    assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
+
+
+def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
+    """And runs nothing."""
+    admin.clusters = [upgraded(2)]
+    result = run("upgrade", "--dry-run", "--run", "false {host}", "--endpoint", admin.address)
+    assert [f"stop n3, install {VERSION}, start it", "raise the feature level"] == result.stdout.splitlines()[:2]
+    assert [] == admin.changes
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "said"),
+    [
+        (["--to", "latest"], Exit.USAGE, "is no release"),
+        (["--to", "0.1.1"], Exit.PRECONDITION, "choose 0.4.0 or newer"),
+        (["--run", "true"], Exit.USAGE, "must contain {host}"),
+        (["--run", "false {host}"], Exit.FAILURE, "`false n1` ended with status 1"),
+    ],
+)
+def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: Exit, said: str) -> None:
+    """The level stays."""
+    result = run("upgrade", *words, "--endpoint", admin.address)
+    assert (code, []) == (result.exit_code, changes_of_level(admin))
+    assert said in result.stderr
+
+
+@pytest.mark.parametrize("words", [[], ["--dry-run"], ["--force"]])
+def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: FakeAdmin, words: list[str]) -> None:
+    """The first node would be stopped and could not start again, so the command names backup and restore instead."""
+    cluster = small_cluster()
+    cluster.feature_level = 3
+    for node, version in zip(cluster.nodes, ("", "0.3.0", "0.3.0"), strict=True):
+        node.version = version
+    admin.clusters = [cluster]
+    result = run("upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
+    assert (Exit.PRECONDITION, []) == (result.exit_code, admin.changes)
+    assert "n2 runs 0.3.0" in result.stderr
+    assert "raftcache backup save" in result.stderr
+
+
+def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The upgrade goes to the release, whether the command or a node runs it."""
+    cluster = small_cluster()
+    for command, node in (("0.9.0", "0.9.0.dev0"), ("0.9.0.dev0", "0.9.0")):
+        monkeypatch.setattr(runner, "VERSION", command)
+        cluster.nodes[0].version = node
+        assert "0.9.0" == runner.release_for(cluster, None)
+
+
+def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
+    """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
+    assert Exit.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    assert admin_pb2.ROLL_STATE_PAUSED == admin.changes[-1].state
+    admin.error = PreconditionFailed("operation 7 was cancelled")
+    assert Exit.PRECONDITION == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code

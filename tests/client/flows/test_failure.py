@@ -1,0 +1,140 @@
+"""What a status means: with details of ours, without any, and from the installed gRPC library itself."""
+
+import copy
+import pickle
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from raftcache.client.flows.failure import CallFailure, failure_of_detail
+from raftcache.client.model.errors import ConditionFailed
+from raftcache.client.model.results import Entry
+from raftcache.client.transport.grpcio_pool import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_of
+from raftcache.errors import (
+    BatchTooLarge,
+    Corruption,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RaftCacheError,
+    Unavailable,
+    UnsupportedVersion,
+    error_classes,
+)
+from raftcache.gateway.grpc.server.status import fill_detail, refusal_of, status_code
+from raftcache.ids import ShardId
+from raftcache.v1 import types_pb2
+
+
+def of_status(code: grpc.StatusCode, message: str, details: bytes | None = None) -> CallFailure:
+    """What a call of gRPC's library that ended so means."""
+    trailers = None if details is None else [(DETAILS_TRAILER, details)]
+    return failure_of(
+        "a:1", SimpleNamespace(code=lambda: code, details=lambda: message, trailing_metadata=lambda: trailers)
+    )
+
+
+def of_server(error: RaftCacheError, shard: int = -1) -> CallFailure:
+    """`error`, as the server sends it and as the client reads it."""
+    refusal = refusal_of(error, ShardId(shard))
+    return of_status(status_code(error), refusal.message, refusal.details)
+
+
+@pytest.mark.parametrize(("reason", "cls"), sorted(error_classes().items()))
+def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[RaftCacheError]) -> None:
+    """Class, message, facts, and whether it is definite; by both ways that an error can take."""
+    failure = of_server(cls("what happened", metadata={"limit": "3"}), shard=4)
+    assert (cls, "what happened", cls.definite) == (type(failure.error), failure.error.message, failure.definite)
+    assert "3" == failure.error.metadata["limit"]
+    assert 4 == failure.error.shard
+    assert not cls.retryable or failure.again
+    detail = types_pb2.ErrorDetail()
+    fill_detail(detail, cls("what happened"), 4)
+    beside = failure_of_detail(detail)
+    assert (cls, cls.definite, failure.again, 4) == (
+        type(beside.error),
+        beside.definite,
+        beside.again,
+        beside.error.shard,
+    )
+    assert reason == failure.reason
+
+
+def test_hints_and_advice_come_along() -> None:
+    """Where the leader is, and when to come back."""
+    assert "c:1" == of_server(NotLeader("x", metadata={"leader_address": "c:1"})).error.metadata["leader_address"]
+    assert 0.1 == of_server(Overloaded("x")).retry_after
+
+
+def test_a_reason_of_a_newer_release_keeps_what_it_says_of_itself() -> None:
+    """Its name is unknown here, its facts are not."""
+    detail = types_pb2.ErrorDetail(reason="BRAND_NEW", message="x", definite=True, retryable=True)
+    failure = failure_of_detail(detail)
+    assert (RaftCacheError, True, True) == (type(failure.error), failure.definite, failure.again)
+
+
+@pytest.mark.parametrize(
+    ("code", "details", "expected", "definite", "again"),
+    [
+        (grpc.StatusCode.UNAVAILABLE, f"{NEVER_CONNECTED}; last error: x", Unavailable, True, True),
+        (grpc.StatusCode.UNAVAILABLE, "Socket closed", OutcomeUnknown, False, True),
+        (grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", OutcomeUnknown, False, True),
+        (grpc.StatusCode.CANCELLED, "Channel closed!", OutcomeUnknown, False, True),
+        (grpc.StatusCode.UNKNOWN, "Stream removed", OutcomeUnknown, False, True),
+        (grpc.StatusCode.INTERNAL, "RST_STREAM", OutcomeUnknown, False, True),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, "message larger than max", BatchTooLarge, True, False),
+        (grpc.StatusCode.UNIMPLEMENTED, "Method not found", UnsupportedVersion, True, False),
+    ],
+)
+def test_a_status_without_details_is_taken_with_care(
+    code: grpc.StatusCode, details: str, expected: type[RaftCacheError], definite: bool, again: bool
+) -> None:
+    """The library and not the server speaks: the outcome is unknown, unless the request was never let in."""
+    failure = of_status(code, details)
+    assert (expected, definite, again) == (type(failure.error), failure.definite, failure.again)
+    assert "a:1" in failure.error.message
+
+
+@pytest.mark.parametrize("data", [b"\xff\xff", b""])
+def test_details_that_are_not_ours_count_as_none(data: bytes) -> None:
+    """A proxy may have put them there."""
+    failure = of_status(grpc.StatusCode.UNAVAILABLE, "x", data)
+    assert (OutcomeUnknown, False) == (type(failure.error), failure.definite)
+
+
+def test_damage_is_worth_another_attempt_where_that_is_harmless() -> None:
+    """Another replica has the same data."""
+    failure = of_server(Corruption("x"))
+    assert (False, True) == (failure.definite, failure.again)
+
+
+def test_the_installed_grpc_says_that_it_could_not_connect() -> None:
+    """The words by which a request counts as never sent: if they change, every refused connection becomes ambiguous."""
+    with grpc.insecure_channel("127.0.0.1:1", OPTIONS) as channel:
+        call = channel.unary_unary("/a/b", request_serializer=bytes, response_deserializer=bytes)
+        with pytest.raises(grpc.RpcError) as raised:
+            call(b"x", timeout=60)
+    failure = failure_of("127.0.0.1:1", raised.value)
+    assert (Unavailable, True, True) == (type(failure.error), failure.definite, failure.unreachable)
+
+
+def all_errors(root: type[RaftCacheError] = RaftCacheError) -> Iterator[type[RaftCacheError]]:
+    """Every operating error of every layer that is imported here."""
+    yield root
+    for cls in root.__subclasses__():
+        yield from all_errors(cls)
+
+
+@pytest.mark.parametrize("travel", [copy.copy, copy.deepcopy, lambda error: pickle.loads(pickle.dumps(error))])
+def test_every_error_crosses_the_border_of_a_process(travel: Callable[[RaftCacheError], RaftCacheError]) -> None:
+    """With its text and its facts. One that cannot be unpickled leaves the parent of a worker process waiting for ever."""
+    entry = Entry(b"k", b"v", 1, 2, 2)
+    for cls in all_errors():
+        facts = {"current": entry} if cls is ConditionFailed else {}
+        error = cls("what happened", metadata={"limit": "3"}, **facts)
+        error.shard, error.node, error.attempts, error.elapsed = 4, "a:1", 2, 0.5
+        error.add_note("while testing")
+        there = travel(error)
+        assert (cls, "what happened", vars(error)) == (type(there), str(there), vars(there))

@@ -1,0 +1,257 @@
+"""The transport of `Client`: its pool of connections, its threads, and programs that use gevent."""
+
+import asyncio
+import gc
+import os
+import signal
+import subprocess
+import sys
+import threading
+import uuid
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftcache.client.flows import pipeline_state
+from raftcache.client.model.errors import AmbiguousResult
+from raftcache.client.model.ops import PIPELINE
+from raftcache.client.pipelines import Pipeline
+from raftcache.client.sync_driver import SyncDriver
+from raftcache.client.transport.http2 import blocking_connection, blocking_transport, reconnect
+from raftcache.client.transport.http2.blocking_pool import CONNECTIONS_MAX, IDLE_SECONDS_MAX, LENT_MAX
+from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.errors import Unavailable
+from raftcache.net.http2.connection import Http2Limits
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Stream
+from tests.client.transport.test_transport import NO_EFFECT, OPTIONS, PATIENCE_SECONDS, call, outcome
+from tests.framework.network.raw_http2_node import (
+    OK_BODY,
+    On,
+    Peer,
+    WireNode,
+    answering,
+    silent,
+    until,
+    when_complete,
+    wire_node,
+)
+from tests.framework.processes.cluster import Cluster
+
+TOP = Path(__file__).parents[3]
+
+
+@asynccontextmanager
+async def both(on_event: On = answering, **options: Any) -> AsyncIterator[tuple[WireNode, BlockingTransport]]:
+    """A node on this loop, and a transport to be used from other threads."""
+    async with wire_node(on_event, **options) as node:
+        transport = BlockingTransport(OPTIONS)
+        yield node, transport
+        transport.close()
+
+
+def background_threads() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == "raftcache-client"}
+
+
+async def test_calls_of_one_thread_use_one_connection_and_no_other_thread() -> None:
+    """After the first call, the caller reads the socket itself."""
+    before, seen = background_threads(), set[threading.Thread]()
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        await until(lambda: background_threads() <= before)
+        node.on_event = when_complete(lambda peer, stream: (seen.update(background_threads()), peer.answer(stream)))
+        for _ in range(5):
+            assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        assert (1, set()) == (len(node.peers), seen - before)
+
+
+async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
+    """Fifty threads wait for answers, as for a lock, on a few connections; one more call is answered meanwhile."""
+    held: list[tuple[Peer, Stream]] = []
+    async with both(when_complete(lambda peer, stream: held.append((peer, stream)))) as (node, transport):
+        with ThreadPoolExecutor(50) as threads:
+            slow = []
+            for number in range(1, 51):
+                slow.append(threads.submit(transport.call, call(node.endpoint)))
+                await until(lambda: len(held) == number)  # noqa: B023 - awaited at once
+            node.on_event = answering
+            assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+            for peer, stream in held:
+                peer.answer(stream)
+                peer.flush()
+            await until(lambda: all(one.done() for one in slow))
+        assert [OK_BODY] * 50 == [one.result() for one in slow]
+        assert 1 < len(node.peers) <= LENT_MAX + 2
+
+
+async def test_each_thread_gets_its_own_answers_when_the_node_allows_few_calls() -> None:
+    """Calls that find no room on any connection wait for their turn."""
+
+    def echo(peer: Peer, event: HeadersReceived | DataReceived) -> None:
+        if event.ended:
+            peer.answer(event.stream, event.data[-8:])
+
+    def work(thread: int) -> bool:
+        keys = [b"%04d%04d" % (thread, number) for number in range(30)]
+        return keys == [transport.call(call(node.endpoint, key=key)) for key in keys]
+
+    async with both(echo, limits=Http2Limits(streams_max=1)) as (node, transport):
+        with ThreadPoolExecutor(20) as threads:
+            assert [True] * 20 == await asyncio.to_thread(lambda: list(threads.map(work, range(20))))
+        assert len(node.peers) <= CONNECTIONS_MAX
+
+
+async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None:
+    """A write that was sent to it would have an unknown outcome."""
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        pool = transport._pools[node.endpoint]
+        await until(lambda: pool._idle)
+        node.peers[0].hang_up()
+        await until(lambda: blocking_connection.wait_for([pool._idle[0].socket], (), 0))
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        assert 2 == len(node.peers)
+
+
+async def test_a_connection_that_was_idle_for_long_is_not_used() -> None:
+    """The node is about to close it, so a write that was sent to it could have an unknown outcome."""
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        pool = transport._pools[node.endpoint]
+        await until(lambda: pool._idle)
+        pool._idle[0].heard_ns -= int(IDLE_SECONDS_MAX * 1e9)
+        pool._context.silence_ns = pool._idle[0].heard_ns
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        assert 2 == len(node.peers)
+
+
+def test_a_resolver_that_hangs_does_not_hold_up_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The call fails without effect while the lookup is still under way."""
+    answered = threading.Event()
+
+    def getaddrinfo(*_: object, **__: object) -> list[object]:
+        answered.wait(2 * PATIENCE_SECONDS)
+        raise OSError("no such name")
+
+    monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.01)
+    monkeypatch.setattr(blocking_connection.socket, "getaddrinfo", getaddrinfo)
+    failure = BlockingTransport(OPTIONS).call(call("dead.test:7400"))
+    answered.set()
+    assert (NO_EFFECT, False) == (outcome(failure), failure.timed_out)
+
+
+async def test_a_transport_that_nobody_refers_to_ends_its_connections_and_threads() -> None:
+    """Programs forget clients without closing them, even with a stream open."""
+    before = background_threads()
+    async with wire_node() as node:
+        transport = BlockingTransport(OPTIONS)
+        transport.open_stream(node.endpoint, PIPELINE.path, "")
+        await until(lambda: node.heads)
+        del transport
+        gc.collect()
+        await until(lambda: background_threads() <= before and node.peers[0].transport.is_closing())
+
+
+async def test_a_caller_that_is_interrupted_leaves_the_pool_usable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After Ctrl-C or a timeout of gevent, the connection that it had borrowed is closed and the next call makes another."""
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    def work() -> None:
+        with pytest.raises(KeyboardInterrupt):
+            transport.call(call(node.endpoint))
+
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        with monkeypatch.context() as patched:
+            patched.setattr(blocking_transport, "wait_for", interrupted)
+            await asyncio.to_thread(work)
+        assert set() == transport._pools[node.endpoint]._lent
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        assert 2 == len(node.peers)
+
+
+def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
+    """The interrupted call has borrowed the only connection, so the handler's call must get another."""
+    answers: list[Any] = []
+    held: list[tuple[Peer, Stream]] = []
+
+    def on_complete(peer: Peer, stream: Stream) -> None:
+        held.append((peer, stream))
+        if len(held) == 2:
+            os.kill(os.getpid(), signal.SIGUSR1)
+            return
+        for each, its in held[-2:]:
+            each.answer(its)
+            each.flush()
+
+    loop = asyncio.new_event_loop()
+    serving = threading.Thread(target=loop.run_forever)
+    serving.start()
+    context = wire_node(when_complete(on_complete))
+    node = asyncio.run_coroutine_threadsafe(context.__aenter__(), loop).result()
+    transport = BlockingTransport(OPTIONS)
+    before = signal.signal(signal.SIGUSR1, lambda *_: answers.append(transport.call(call(node.endpoint))))
+    try:
+        answers.append(transport.call(call(node.endpoint)))
+        answers.append(transport.call(call(node.endpoint)))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+        transport.close()
+        asyncio.run_coroutine_threadsafe(context.__aexit__(None, None, None), loop).result()
+        loop.call_soon_threadsafe(loop.stop)
+        serving.join()
+        loop.close()
+    assert [OK_BODY] * 3 == answers
+
+
+def pipeline_error(transport: BlockingTransport, endpoint: str, timeout: float) -> BaseException | None:
+    """The error of one put in a pipeline to `endpoint`."""
+    driver: Any = SyncDriver(OPTIONS, "", transport)
+    driver.run = lambda ping: SimpleNamespace(address=endpoint)
+    with Pipeline(driver, timeout, 10) as pipeline:
+        try:
+            return pipeline.put("k", b"v").exception(PATIENCE_SECONDS)
+        except Unavailable as error:
+            return error
+
+
+async def test_a_pipeline_ends_with_its_connection() -> None:
+    """Its user does not wait for the timeout."""
+
+    def hang_up(peer: Peer, event: HeadersReceived | DataReceived) -> None:
+        if event.data:
+            peer.hang_up()
+
+    async with both(hang_up) as (node, transport):
+        assert isinstance(await asyncio.to_thread(pipeline_error, transport, node.endpoint, 1e6), AmbiguousResult)
+
+
+async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write may have been applied, and the node is told that nobody waits."""
+    monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
+    async with both(silent) as (node, transport):
+        assert isinstance(await asyncio.to_thread(pipeline_error, transport, node.endpoint, 0.5), AmbiguousResult)
+        await until(lambda: node.peers[0].resets)
+
+
+async def test_a_pipeline_of_a_closed_client_leaves_nobody_waiting() -> None:
+    """Nothing reaches the node, and the operation fails."""
+    async with both() as (node, transport):
+        transport.close()
+        error = await asyncio.to_thread(pipeline_error, transport, node.endpoint, 1e6)
+        assert (True, []) == (error is not None and error.definite, node.peers)
+
+
+@pytest.mark.slow
+def test_clients_work_in_a_program_that_gevent_has_patched(cluster: Cluster) -> None:
+    """Two clients, many greenlets, a watch, a pipeline, a lock, a timeout of gevent, a thread of the system, and a fork."""
+    program = [sys.executable, "-m", "tests.framework.client.gevent_main", cluster.endpoints, uuid.uuid4().hex]
+    run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=2 * PATIENCE_SECONDS)
+    assert (0, "ok\n", "") == (run.returncode, run.stdout, run.stderr)

@@ -1,0 +1,258 @@
+"""The planner in whole nodes: reports, ops, settings, and operators who have the last word."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.jobs import Decommission, Op, Replace
+from raftcache.catalog.settings import DEFAULTS, changed_setting, settings_as_text
+from raftcache.controller.balancer.cluster_view import Move
+from raftcache.controller.balancer.convert import BY_PLANNER, with_steps
+from raftcache.errors import InvalidRequest
+from raftcache.ids import ShardId
+from raftcache.shard.rpc.kinds import KIND_LOAD
+from raftcache.shard.settings import MIB, MS
+from tests.framework.nodes.cluster import CATALOG, SHARD, Nodes, administer, change, join, replica_ids, settled, voters
+
+
+def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> Nodes:
+    """Three nodes, of which the first leads the catalog, and empty ones."""
+    nodes = Nodes(3, shards=shards, **overrides)
+    nodes.make_leader(nodes[1], CATALOG)
+    for _ in range(spares):
+        join(nodes, nodes.add(), nodes[1])
+    configure(nodes, *settings)
+    return nodes
+
+
+def configure(nodes: Nodes, *settings: str) -> None:
+    for setting in settings:
+        administer(nodes, nodes[1].administration.change_setting(*setting.split()))
+
+
+def planned(nodes: Nodes) -> list[Op]:
+    return [op for op in nodes.lead(CATALOG).engine.directory.ops.values() if op.origin.by == BY_PLANNER]
+
+
+def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
+    """Its successor does it, and says why."""
+    nodes = cluster("heal.after 2s")
+    nodes.put(nodes.lead(), b"k")
+    nodes[1].crash()
+    nodes.until(lambda: all({2, 3, 4} == set(replica_ids(nodes, shard)) for shard in (CATALOG, SHARD)), "healing")
+    assert {2, 3, 4} == voters(nodes[4], CATALOG) == voters(nodes[4])
+    assert ["node n1 is dead"] * 2 == [op.origin.reason for op in planned(nodes)]
+    nodes[1].start()
+    nodes.until(lambda: not nodes[1].engine.replicas and nodes.level(), "its old replicas to go")
+
+
+def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
+    """Only the link to the catalog's leader is cut."""
+    nodes = cluster("heal.after 2s")
+    nodes.make_leader(nodes[2])
+    nodes.cut(nodes[1], nodes[3])
+    nodes.tick(80)
+    assert [CATALOG] == [op.goal.shard for op in planned(nodes)]
+
+
+def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
+    """Its clock leaps an hour."""
+    nodes = cluster("heal.after 1m", "balance off", "balance.after 1s")
+    nodes[3].crash()
+    nodes.tick(30)
+    nodes[1].clock.advance_ns(3_600_000 * MS)
+    nodes.tick(30)
+    assert [] == planned(nodes)
+
+
+def test_status_says_why_nothing_heals() -> None:
+    """And a node that joins is used at once."""
+    nodes = cluster("heal.after 1s", spares=0)
+    nodes[3].crash()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "a notice")
+    assert any("no other host" in notice for notice in administer(nodes, nodes[2].administration.cluster()).notices)
+    join(nodes, nodes.add(), nodes[1])
+    nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "healing")
+    assert [] == nodes[1].engine.planning.notices()
+
+
+def test_balance_leaves_what_an_operator_placed() -> None:
+    """Also under the catalog's next leader, until `balance.pin` is over."""
+    nodes = cluster("balance.after 1s")
+    nodes.until(lambda: 4 in replica_ids(nodes) and settled(nodes, nodes[1]), "balance")
+    change(nodes, nodes[1], "move", nodes[4], nodes[planned(nodes)[0].goal.node])
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.tick(60)
+    assert ({1, 2, 3}, 1) == (set(replica_ids(nodes)), len(planned(nodes)))
+    configure(nodes, "balance.pin 0")
+    nodes.until(lambda: 4 in replica_ids(nodes), "balance")
+
+
+def test_a_move_that_an_operator_cancels_is_not_filed_again() -> None:
+    """Cancelling would be pointless otherwise."""
+    nodes = cluster("balance.after 1s", "heal.after 1s")
+    nodes.hold_snapshots = True
+    nodes.until(lambda: bool(planned(nodes)), "a move")
+    administer(nodes, nodes[1].administration.ops.cancel(planned(nodes)[0].id))
+    nodes.tick(60)
+    assert ["cancelled"] == [op.state for op in planned(nodes)]
+
+
+def test_a_decision_by_an_old_directory_is_dropped() -> None:
+    """Balance was switched off meanwhile, the shard has changed, or the write is repeated."""
+    seen = cluster()[1].engine.directory
+    steps = [Move(SHARD, 1, 4, "why not")]
+    filed = with_steps(seen, steps, seen=seen, now_ms=1)
+    assert 1 == len(filed.open_ops())
+    changed = seen.with_shard(replace(seen.shards[SHARD], replicas=seen.shards[SHARD].replicas[::-1]))
+    for newer in (filed, changed, replace(seen, settings=replace(DEFAULTS, balance=False))):
+        assert newer is with_steps(newer, steps, seen=seen, now_ms=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("busy", [False, True])
+def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -> None:
+    """Each of its ticks takes twice its time."""
+    nodes = cluster("balance.after 1s", spares=0)
+    slow = nodes.make_leader(nodes[2])
+    slow.busy = busy
+    for _ in range(120):
+        slow.clock.advance_ns(nodes.settings.tick_ns)
+        nodes.tick()
+    assert busy == slow.leads()
+
+
+def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
+    """Node 2 leads shards 1 and 4."""
+    nodes = cluster("balance.after 1s", shards=4, spares=0)
+    hot = nodes.make_leader(nodes[2])
+    nodes.tick(30)
+    assert 2 == next(iter(replica_ids(nodes, ShardId(4))))
+    for _ in range(20):
+        for _ in range(60):
+            nodes.get(hot, b"b", run=False)
+        nodes.tick()
+    assert 2 != next(iter(replica_ids(nodes, ShardId(4))))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown", "wrong"),
+    [
+        ("heal", "off", "off", "0"),
+        ("heal.after", "3600", "1h", "10ms"),
+        ("heal.limit", "50", "50%", "101%"),
+        ("balance.pin", "0", "0s", "-1s"),
+        ("ops.bytes-per-second", "1024KiB", "1MiB", "fast"),
+    ],
+)
+def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong: str) -> None:
+    """What is shown can be set again, as a restore does."""
+    changed = changed_setting(DEFAULTS, name=name, value=value)
+    assert shown == settings_as_text(changed)[name]
+    assert changed == changed_setting(DEFAULTS, name=name, value=shown)
+    with pytest.raises(InvalidRequest, match=f"{name} is .* (to|or) "):
+        changed_setting(DEFAULTS, name=name, value=wrong)
+
+
+def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
+    """The replacement would wait for ever."""
+    nodes = cluster("heal.after 1s", "balance off", spares=2)
+    configure(nodes, "ops.moves-max 0")
+    administer(nodes, nodes[1].administration.ops.file(Replace(nodes[3].node, nodes[4].node)))
+    nodes[4].disk_free = 0
+    nodes.tick(22)
+    nodes[3].crash()
+    configure(nodes, "ops.moves-max 4")
+    nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)), "healing")
+
+
+def test_a_leader_that_is_elected_again_watches_anew() -> None:
+    """Also if no tick fell between its two terms."""
+    nodes = cluster("heal.after 4s", "heal off", "balance off")
+    nodes[3].crash()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
+    for leader in (nodes[2], nodes[1]):
+        nodes.make_leader(leader, CATALOG)
+    nodes.tick(15)
+    assert [] == nodes[1].engine.planning.notices()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead again")
+
+
+@pytest.mark.slow
+def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> None:
+    """No leader stays for `heal.after`, and none heals before it is over."""
+    nodes = cluster("heal.after 20s", "balance off", "balance.after 1s")
+    nodes[3].crash()
+    for leader, healing in ((2, False), (1, False), (2, True)):
+        nodes.make_leader(nodes[leader], CATALOG)
+        nodes.tick(80)
+        assert healing == bool(planned(nodes))
+
+
+@pytest.mark.slow
+def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
+    """The other node was alive for most of it."""
+    nodes = cluster("heal.after 10s", "heal off", "balance off", "balance.after 1s")
+    nodes.isolate(nodes[2])
+    nodes.tick(150)
+    nodes[3].crash()
+    nodes.heal()
+    nodes.tick(5)
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.tick(40)
+    assert [] == nodes[2].engine.planning.notices()
+    nodes.until(lambda: bool(nodes[2].engine.planning.notices()), "the node to count as dead")
+
+
+def test_the_round_of_a_deposed_leader_files_nothing() -> None:
+    """Its last answers come after the hand-over."""
+    nodes = cluster("heal.after 1s", "heal off", "balance off")
+    nodes[3].crash()
+    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
+    nodes.hold_calls = lambda call: call.kind == KIND_LOAD
+    nodes.until(lambda: bool(nodes.held), "a round")
+    configure(nodes, "heal on")
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.tick()
+    for call in nodes.held:
+        nodes.let_go(call)
+    nodes.run()
+    assert [] == planned(nodes)
+
+
+@pytest.mark.slow
+def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
+    """However long that op stands still."""
+    nodes = cluster("ops.moves-max 0", shards=3)
+    change(nodes, nodes[1], "move", nodes[1], nodes[4])
+    configure(nodes, "balance.after 1s")
+    nodes.tick(60)
+    assert [] == planned(nodes)
+    configure(nodes, "ops.moves-max 1")
+    nodes.until(lambda: bool(planned(nodes)), "balance")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_operator", [False, True])
+def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> None:
+    """It answers and has room, so healing and decommission would wait for it for ever."""
+    nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_ns=-1)
+    nodes[4].scheduler.hold = True
+    if by_operator:
+        administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    else:
+        nodes[3].crash()
+    nodes.until(lambda: 4 in replica_ids(nodes, CATALOG), "a move to the hanging disk")
+    nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)) == set(replica_ids(nodes, CATALOG)), "the moves", 900)
+
+
+@pytest.mark.parametrize(("nearly_full", "taker"), [((4,), 5), ((4, 5), 4)])
+def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ...], taker: int) -> None:
+    """The planner empties such a node, so it is the one with the fewest replicas."""
+    nodes = cluster("balance off", "heal.after 1s", spares=2)
+    for node in nearly_full:
+        nodes[node].disk_free = nodes.settings.disk_free_bytes_min + MIB
+    nodes.tick(10)
+    administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    nodes.until(lambda: 3 not in nodes[1].engine.directory.nodes, "the decommission")
+    assert {1, 2, taker} == set(replica_ids(nodes, CATALOG))

@@ -1,0 +1,313 @@
+"""The planner and placement without Raft, up to 100 nodes and 1,000 shards."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from raftcache.catalog.placement import Site
+from raftcache.controller.balancer import planner, score
+from raftcache.controller.balancer.cluster_stats import Survey
+from raftcache.controller.balancer.cluster_view import (
+    Cancel,
+    Decision,
+    Health,
+    Hold,
+    Lead,
+    Move,
+    NodeView,
+    Picture,
+    ShardView,
+)
+from raftcache.controller.balancer.load_reports import Led, LoadReport
+from raftcache.controller.balancer.planner import COPIES, HEALS_MAX, plan
+from raftcache.ids import NodeId
+from raftcache.shard.settings import MIB
+from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, PaperCluster, in_three_zones
+
+sizes = pytest.mark.parametrize(("nodes", "shards"), [(12, 60), pytest.param(100, 1_000, marks=pytest.mark.long)])
+
+
+def moves(decisions: list[Decision]) -> list[Move]:
+    return [each for each in decisions if isinstance(each, Move)]
+
+
+def span(numbers: list[int]) -> int:
+    return max(numbers) - min(numbers)
+
+
+def zones(cluster: PaperCluster) -> set[int]:
+    """In how many zones shards lie."""
+    return {len({cluster.site(node).zone for node in voters}) for voters in cluster.voters.values()}
+
+
+@pytest.mark.slow
+def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
+    """100 nodes, 1,000 shards: exactly the lost replicas move, a few at a time, the catalog's first, and not before their time."""
+    cluster = PaperCluster(100, 1_000, in_three_zones)
+    assert [] == cluster.run(4)
+    lost = sum(cluster.carried()[:2])
+    cluster.down = {0, 1}
+    assert [] == cluster.run(5)
+    first = moves(cluster.run())
+    assert (HEALS_MAX, 0, "node n0 is dead") == (len(first), first[0].shard, first[0].reason)
+    assert lost == len(first + moves(cluster.run(9)))
+    assert (3 * 1_001, {3}) == (sum(cluster.carried()), zones(cluster))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "more", "shards"), [(3, 2, 4), (3, 2, 64), pytest.param(90, 10, 1_000, marks=pytest.mark.long)]
+)
+def test_new_nodes_get_their_share_and_nothing_else_moves(nodes: int, more: int, shards: int) -> None:
+    """No plan could do with fewer moves."""
+    cluster = PaperCluster(nodes, shards)
+    cluster.grow(more)
+    moved = moves(cluster.settle())
+    assert sum(cluster.carried()[nodes:]) == len(moved)
+    assert span(cluster.carried()) <= 1
+    assert span(cluster.carried(led=True)) <= 2
+
+
+@sizes
+def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
+    """Each shard ends in three zones."""
+    cluster = PaperCluster(nodes, shards)
+    cluster.site = in_three_zones
+    assert {3} != zones(cluster)
+    cluster.settle()
+    assert {3} == zones(cluster)
+
+
+def test_racks_are_spread_within_one_zone() -> None:
+    """And the reason says so."""
+    cluster = PaperCluster(6, 6)
+    cluster.site = lambda node: Site(rack=f"r{node // 2}")
+    assert "shares its rack" in cluster.settle()[0].reason
+    assert {3} == {len({node // 2 for node in voters}) for voters in cluster.voters.values()}
+
+
+def test_a_lost_zone_is_healed_into_the_others_and_filled_again() -> None:
+    """Three replicas in two zones are better than two replicas."""
+    cluster = PaperCluster(12, 20, in_three_zones)
+    cluster.down = {node for node in cluster.nodes if cluster.site(node).zone == "z0"}
+    cluster.settle()
+    assert (63, {2}) == (sum(cluster.carried()), zones(cluster))
+    cluster.down = set()
+    cluster.settle()
+    assert {3} == zones(cluster)
+
+
+def skewed(nodes: int, shards: int) -> PaperCluster:
+    """The shards that every fourth node leads are five times as large and busy as the others."""
+    cluster = PaperCluster(nodes, shards)
+    for shard in range(1, shards + 1):
+        weight = 5 if cluster.voters[shard][0] % 4 == 0 else 1
+        cluster.sizes[shard], cluster.loads[shard] = weight * 200 * MIB, weight * 1_000
+    return cluster
+
+
+def under_noise(cluster: PaperCluster) -> list[Decision]:
+    """What is decided while loads vary by 30 % and sizes by 3 %, after as long a time to get used to it."""
+    draw, sizes, loads = random.Random(1), cluster.sizes, cluster.loads
+    decided = []
+    for _ in range(60):
+        cluster.sizes = Counter({shard: int(size * draw.uniform(0.97, 1.03)) for shard, size in sizes.items()})
+        cluster.loads = Counter({shard: int(load * draw.uniform(0.7, 1.3)) for shard, load in loads.items()})
+        decided.append(cluster.run())
+    return [decision for each in decided[30:] for decision in each]
+
+
+@sizes
+def test_space_and_load_are_levelled_and_noise_moves_next_to_nothing(nodes: int, shards: int) -> None:
+    """A node at the threshold may still give a shard away, but none comes back."""
+    cluster = skewed(nodes, shards)
+    space, load = span(cluster.carried(cluster.sizes)), max(cluster.carried(cluster.loads, led=True))
+    cluster.settle()
+    assert span(cluster.carried(cluster.sizes)) < 0.7 * space
+    assert max(cluster.carried(cluster.loads, led=True)) < 0.7 * load
+    late = under_noise(cluster)
+    assert len({each.shard for each in late}) == len(late) <= shards // 100
+
+
+def test_without_damping_noise_makes_it_flap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test above can fail."""
+    monkeypatch.setattr(score, "MARGIN", 1)
+    monkeypatch.setattr(planner, "LOAD_NOISE", 0)
+    monkeypatch.setattr(planner, "SIZE_NOISE", 0)
+    late = under_noise(skewed(12, 60))
+    assert len({each.shard for each in late}) < len(late)
+
+
+def test_a_hot_shard_gets_its_leader_to_itself() -> None:
+    """No data moves for it, and it is not passed around."""
+    cluster = PaperCluster(3, 9)
+    cluster.loads[3] = 50_000
+    decided = cluster.settle()
+    assert ({Lead}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
+
+
+@sizes
+def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
+    """A quarter of the nodes come and go, each back before `heal.after`."""
+    cluster = PaperCluster(nodes, shards)
+    cluster.settle()
+    for now in range(60):
+        cluster.down = {node for node in range(0, nodes, 4) if (now + node) % 7 < 4}
+        assert [] == cluster.run()
+
+
+@sizes
+def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) -> None:
+    """Its probation outgrows its lives."""
+    cluster = PaperCluster(nodes, shards)
+    filled = []
+    for _ in range(4):
+        cluster.down = {1}
+        cluster.run(12)
+        cluster.down = set()
+        filled.append(any(move.target == 1 for move in moves(cluster.run(10))))
+    assert [True, False, False, False] == filled
+
+
+def test_nothing_moves_while_many_nodes_are_silent() -> None:
+    """Until an operator says that they are lost."""
+    cluster = PaperCluster(10, 20)
+    cluster.down = {0, 2, 4, 6, 8}
+    [hold] = set(cluster.run(10))
+    assert "heal.limit" in hold.reason
+    cluster.settings = replace(cluster.settings, heal_limit_percent=100)
+    assert moves(cluster.run())
+    assert any("no majority" in each.reason for each in cluster.run(3))
+
+
+def test_a_young_view_decides_nothing() -> None:
+    """Each new leader of the catalog watches for itself."""
+    cluster = PaperCluster(5, 10)
+    cluster.grow(1)
+    cluster.down = {1}
+    for _ in range(10):
+        cluster.survey = Survey()
+        assert [] == cluster.run(2)
+
+
+def test_healing_never_doubles_up_on_a_host() -> None:
+    """It says what is missing instead."""
+    cluster = PaperCluster(6, 4, in_three_zones, heal_limit_percent=0)
+    cluster.down = {0, 1}
+    assert {(Hold, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
+
+
+def test_a_move_to_a_node_that_dies_is_given_up() -> None:
+    """Its shard would be blocked."""
+    cluster = PaperCluster(3, 3)
+    cluster.grow(1)
+    begun = moves(cluster.run(3))
+    cluster.down = {3}
+    assert [Cancel] * len(begun) == [type(each) for each in cluster.settle()] != []
+
+
+def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
+    """Only as many as it takes."""
+    cluster = PaperCluster(5, 9)
+    cluster.sizes = Counter(dict.fromkeys(range(10), 100 * MIB))
+    cluster.disks[4] = 1_300 * MIB
+    assert ["the disk of node n4 is nearly full"] * 2 == [move.reason for move in moves(cluster.settle())]
+
+
+def test_a_lagging_loop_loses_its_leaderships_unless_all_lag() -> None:
+    """It gets its share again when it has been well for a while."""
+    cluster = PaperCluster(3, 6)
+    cluster.lagging = {0, 1, 2}
+    assert [] == cluster.settle()
+    cluster.lagging = {1}
+    cluster.settle()
+    assert [3, 0, 3] == cluster.carried(led=True)
+    cluster.lagging = set()
+    cluster.settle()
+    assert [2, 2, 2] == cluster.carried(led=True)
+
+
+@pytest.mark.parametrize(("switch", "word"), [("heal", "dead"), ("balance", "MiB"), ("balance_leaders", "lags")])
+def test_each_switch_stops_its_decisions_only(switch: str, word: str) -> None:
+    """A dead node, a lagging one and new ones."""
+    cluster = PaperCluster(6, 24, **{switch: False})
+    cluster.grow(2)
+    cluster.down, cluster.lagging = {1}, {4}
+    assert {"dead", "MiB", "lags"} - {word} == {each.reason.split()[-1] for each in cluster.settle()} - {"requests/s"}
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(16, 20), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(20, 200))]
+)
+def test_any_cluster_comes_to_rest(seed: int) -> None:
+    """Whatever its labels, sizes, loads and disks; and the order of the nodes decides nothing."""
+    draw = random.Random(seed)
+    cluster = PaperCluster(draw.randint(3, 9), 20)
+    cluster.grow(3)
+    hosts = [Site(draw.choice("aab"), draw.choice("xyz"), f"h{host}") for host in range(8)]
+    cluster.site = [draw.choice(hosts) for _ in cluster.nodes].__getitem__
+    for shard in cluster.voters:
+        cluster.sizes[shard], cluster.loads[shard] = MIB << draw.randrange(10), 1 << draw.randrange(15)
+    cluster.disks = {node: draw.randrange(8_000) * MIB for node in draw.sample(cluster.nodes, 3)}
+    cluster.down = {draw.choice(cluster.nodes)}
+    cluster.run(2)
+    picture = cluster.picture()
+    assert list(plan(picture)) == list(plan(replace(picture, nodes=dict(reversed(picture.nodes.items())))))
+    cluster.settle()
+
+
+def test_silent_nodes_without_replicas_do_not_stop_healing() -> None:
+    """Healed nodes stay members, so they add up."""
+    cluster = PaperCluster(4, 2)
+    cluster.grow(2)
+    cluster.down = {0, 4, 5}
+    assert moves(cluster.run(7))
+
+
+def decided_for(*shards: ShardView, first: Health, room_bytes: int = DISK_BYTES) -> list[Decision]:
+    """Among six nodes, of which all but the `first` are steady."""
+    nodes = {NodeId(n): NodeView(f"n{n}", Site(), Health.STEADY if n else first, room_bytes) for n in range(6)}
+    return [each for each in plan(Picture(SETTINGS, nodes, list(shards))) if each is not None]
+
+
+def test_half_of_the_voters_are_too_few_to_heal() -> None:
+    """The move could not commit."""
+    [hold] = decided_for(ShardView(1, voters=(1, 2, 3, 0), heard=(1, 2)), first=Health.DEAD)
+    assert "no majority" in hold.reason
+
+
+def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
+    """Only the catalog comes before it."""
+    shards = [ShardView(n, (1, 2, 3, 4, 0), heard) for n, heard in enumerate([(1, 2, 3, 4), (1, 2, 3, 4), (1, 2, 3)])]
+    assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=Health.DEAD))]
+
+
+def test_one_plan_does_not_promise_the_same_room_twice() -> None:
+    """The only target is a byte short of room for both replicas with their checkpoints."""
+    shards = [ShardView(n, (1, 2, 3, 4, 0), heard=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
+    decided = decided_for(*shards, first=Health.DEAD, room_bytes=2 * COPIES * MIB - 1)
+    assert [Move, Hold] == [type(each) for each in decided]
+
+
+@pytest.mark.parametrize(("heard", "moved"), [((0, 1, 2), True), ((0, 1), False)])
+def test_balance_leaves_a_shard_whose_leader_misses_a_voter(heard: tuple[NodeId, ...], moved: bool) -> None:
+    """Although that voter's node answers the planner."""
+    shards = [ShardView(n, (0, 1, 2), heard) for n in range(1, 7)]
+    assert moved == bool(moves(decided_for(*shards, first=Health.STEADY)))
+
+
+@pytest.mark.parametrize("heir", [1, 2])
+def test_a_leadership_goes_to_a_voter_that_the_leader_hears(heir: NodeId) -> None:
+    """No other could take it."""
+    [lead] = decided_for(ShardView(1, voters=(0, 1, 2), heard=(0, heir)), first=Health.LAGGING)
+    assert (Lead, heir) == (type(lead), lead.target)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_the_report_of_a_deposed_leader_is_ignored(order: tuple[NodeId, ...]) -> None:
+    """It would say that the voters of the new leader are lost."""
+    led = [Led(1, 1, 0, 0, heard=[0]), Led(1, 2, 0, 0, heard=[1, 2])]
+    survey = Survey()
+    survey.take({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
+    assert [1, 2] == survey.shards[1].led.heard

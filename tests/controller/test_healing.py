@@ -1,0 +1,184 @@
+"""Whole nodes notice and repair failures other than a dead node: lost shards, stopped replicas and broken links."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from raftcache.catalog.jobs import Decommission, OpState
+from raftcache.errors import PreconditionFailed
+from raftcache.server.metric_samples import sample
+from raftcache.statemachine.operations import GetResult
+from tests.controller.balancer.test_balancer import cluster, configure, planned
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    Node,
+    Nodes,
+    administer,
+    change,
+    join,
+    replica_ids,
+    settled,
+    voters,
+)
+
+GIVE_UP_TICKS = 900
+"""A blocked move is given up after a minute, and the survey needs three rounds to see it."""
+
+
+def test_a_shard_without_a_living_replica_is_exported_by_the_other_nodes() -> None:
+    """The survivors hold no replica of the shard, and count it from the loss of its majority on."""
+    nodes = cluster("balance off", spares=3)
+    for old in (1, 2, 3):
+        change(nodes, nodes[1], "move", nodes[old], nodes[old + 3])
+        nodes.until(lambda: settled(nodes, nodes[1]), "the move")
+    assert {4, 5, 6} == set(replica_ids(nodes, SHARD))
+    exported = []
+    for holder in (4, 5, 6):
+        nodes[holder].crash()
+        exported.append(sample(nodes[1].host, Mock(status=list), 0).shards_without_quorum)
+    assert [0, 1, 1] == exported
+
+
+# --- Broken links -------------------------------------------------------------------------------------------------
+
+
+def with_broken_link(*settings: str, spares: int) -> Nodes:
+    """Returns a cluster in which node 2 leads the shard and cannot reach the spare node 4. Node 1 leads the catalog."""
+    nodes = cluster("balance off", "balance.leaders off", *settings, spares=spares)
+    nodes.make_leader(nodes[2])
+    nodes.cut(nodes[2], nodes[4])
+    return nodes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heal", ["on", "off"])
+def test_a_decommission_leaves_a_target_that_the_shards_leader_cannot_reach(heal: str) -> None:
+    """The op names the link while it waits, and ends on a spare that joins later, whether or not the planner is on."""
+    nodes = with_broken_link(f"heal {heal}", spares=1)
+    op = administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,)))).op
+    link = "a connection between node n4 and the shard's leader n2"
+    nodes.until(lambda: link == nodes[1].engine.directory.ops[op.id].note, "the note to name the link")
+    join(nodes, nodes.add(), nodes[1])
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    assert {1, 2, 5} == voters(nodes[2])
+
+
+@pytest.mark.slow
+def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
+    """The shard keeps its voters, and is free for other changes."""
+    nodes = with_broken_link(spares=1)
+    change(nodes, nodes[1], "move", nodes[3], nodes[4])
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    [op] = nodes[1].engine.directory.ops.values()
+    assert OpState.CANCELLED is op.state
+    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
+    assert {1, 2, 3} == set(replica_ids(nodes))
+
+
+@pytest.mark.slow
+def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
+    """A firewall that lets established connections pass stops only the snapshot, which needs a connection of its own."""
+    nodes = cluster("balance off", "balance.leaders off", spares=1)
+    nodes.make_leader(nodes[2])
+    change(nodes, nodes[1], "move", nodes[3], nodes[4])
+    nodes.no_new_connections.add((nodes[2].node, nodes[4].node))
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    [op] = nodes[1].engine.directory.ops.values()
+    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
+
+
+def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
+    """`status` names the link until a node joins that the leader reaches."""
+    nodes = with_broken_link("heal.after 1s", spares=1)
+    nodes[3].crash()
+    nodes.until(lambda: any("between node n4 and" in each for each in nodes[1].engine.planning.notices()), "a notice")
+    join(nodes, nodes.add(), nodes[1])
+    nodes.until(lambda: {1, 2, 5} == voters(nodes[2]), "healing")
+
+
+# --- Stopped replicas ---------------------------------------------------------------------------------------------
+
+
+def stop_replica(node: Node) -> None:
+    """Stops the node's replica of the shard, as a bug in its code does."""
+    node.engine.lifecycle.stop(node.replica(), AssertionError("a bug"))
+
+
+def until_healed(nodes: Nodes, *members: int) -> None:
+    """Waits until the shard has working voters on exactly these nodes."""
+
+    def healed() -> bool:
+        info = administer(nodes, nodes[1].administration.cluster())
+        return not info.ops and 1 == info.failure_tolerance
+
+    nodes.until(healed, "three working voters")
+    assert set(members) == voters(nodes.lead()) == set(replica_ids(nodes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stopped", [2, 3], ids=["leader", "follower"])
+@pytest.mark.parametrize("spares", [0, 1])
+def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int) -> None:
+    """It is rebuilt on a spare if there is one and else on its own node, and the new replica has the data."""
+    nodes = cluster("heal.after 5s", "balance off", spares=spares)
+    nodes.put(nodes.make_leader(nodes[2]), b"k")
+    nodes.tick(40)
+    stop_replica(nodes[stopped])
+    nodes.tick(45)
+    assert [] == planned(nodes)
+    home = 4 if spares else stopped
+    until_healed(nodes, 1, 5 - stopped, home)
+    assert [f"the replica on node n{stopped} has stopped"] == [op.origin.reason for op in planned(nodes)]
+    result = nodes.get(nodes.make_leader(nodes[home]), b"k").result
+    assert isinstance(result, GetResult)
+    assert b"v" == result.entry.value
+
+
+@pytest.mark.parametrize(
+    ("setting", "stopped", "reason"), [("heal off", [3], "is off"), ("heal on", [2, 3], "no majority")]
+)
+def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stopped: list[int], reason: str) -> None:
+    """Without a majority it may hold the only copy of a write; `status` says why nothing happens."""
+    nodes = cluster("heal.after 1s", "balance off", setting)
+    for node in stopped:
+        stop_replica(nodes[node])
+    nodes.tick(80)
+    assert [] == planned(nodes)
+    notice = nodes[1].engine.planning.notices()[0]
+    assert notice.startswith("the stopped replicas of node")
+    assert reason in notice
+
+
+@pytest.mark.slow
+def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
+    """The target answers and has room, so the decommission would wait for it for ever, or choose it again."""
+    nodes = cluster("balance off", spares=1)
+    nodes.hold_snapshots = True
+    administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    nodes.until(lambda: nodes[4].engine.local(SHARD) is not None, "the new replica")
+    stop_replica(nodes[4])
+    join(nodes, nodes.add(), nodes[1])
+    nodes.hold_snapshots = False
+    while nodes.held_snapshots:
+        nodes.held_snapshots.pop()()
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    assert ({1, 2, 5}, {1, 2, 4}) == (voters(nodes[1]), voters(nodes[1], CATALOG))
+
+
+@pytest.mark.slow
+def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
+    """The shard has given up its third voter by then, so the op cannot be cancelled and must end with a new one."""
+    nodes = cluster("heal.after 1s", "balance off", spares=0)
+    nodes.make_leader(nodes[1])
+    nodes.hold_snapshots = True
+    stop_replica(nodes[3])
+    nodes.until(lambda: bool(nodes.held_snapshots), "the rebuild to begin")
+    with pytest.raises(PreconditionFailed, match="a voter short"):
+        administer(nodes, nodes[1].administration.ops.cancel(planned(nodes)[0].id))
+    nodes[3].crash()
+    nodes.hold_snapshots = False
+    configure(nodes, "heal.after 20s")
+    join(nodes, nodes.add(), nodes[1])
+    nodes.until(lambda: {1, 2, 4} == voters(nodes[1]), "a third voter", GIVE_UP_TICKS)
+    until_healed(nodes, 1, 2, 4)

@@ -1,0 +1,419 @@
+"""Ops in running nodes: a leader is lost at every step of each kind, and a cancel comes at every step."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from raftcache.catalog.changes.job_submit import with_cancel
+from raftcache.catalog.jobs import STALLED_MS, Decommission, Drain, Goal, Label, Op, Origin, Replicas, Undrain
+from raftcache.controller.job_runner import GONE_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
+from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unavailable
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.cluster import Administrator
+from raftcache.server.http.readiness import checks
+from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
+from raftcache.statemachine.operations.internal.restore import SavedKey
+from tests.framework.nodes.cluster import CATALOG, SHARD, Node, Nodes, administer, join, voters
+from tests.simulation.zoo import broken
+
+FIRST, SPARE, ASKED = NodeId(1), NodeId(4), NodeId(5)
+MINE = Origin(key="mine")
+MOVE = Replicas(SHARD, "move", FIRST, SPARE)
+DOWN_TICKS = 25
+
+
+def cluster(*, empty: bool = False) -> Nodes:
+    """The first of three nodes leads everything. The fourth is spare. Operators ask the fifth, which shares the second's host."""
+    nodes = Nodes(3)
+    for shard in (CATALOG, SHARD):
+        nodes.make_leader(nodes[FIRST], shard)
+    if not empty:
+        nodes.put(nodes[FIRST], b"k")
+    for _ in (SPARE, ASKED):
+        join(nodes, nodes.add(), nodes[FIRST])
+    file(nodes, Label((NodeId(2), ASKED), {"host": "h"}))
+    return nodes
+
+
+def file(nodes: Nodes, goal: Goal) -> None:
+    administer(nodes, nodes[ASKED].administration.ops.file(goal))
+
+
+def ended(nodes: Nodes) -> Op:
+    """The newest op, once none is open."""
+    nodes.until(lambda: not nodes[ASKED].engine.directory.open_ops(), "the op to end", ticks=600)
+    ops = nodes[ASKED].engine.directory.ops
+    return ops[max(ops)]
+
+
+class Tripwire:
+    """Calls `act` with the leader that takes step `number`, before anybody hears of it. Each append and each commit is a step."""
+
+    def __init__(self, nodes: Nodes, number: int, act: Callable[[Node], None]) -> None:
+        self.left = number + 1
+        self._act, self._post = act, nodes.post
+        self._seen = {shard: self._position(nodes[FIRST], shard) for shard in (CATALOG, SHARD)}
+        nodes.post = self._on_post
+
+    @staticmethod
+    def _position(node: Node, shard: ShardId) -> tuple[int, int]:
+        return node.replica(shard).raft.last_index, node.replica(shard).raft.commit
+
+    def _on_post(self, origin: Node, *rest: Any) -> None:
+        for shard, seen in self._seen.items():
+            if origin.leads(shard) and (position := self._position(origin, shard)) != seen:
+                self._seen[shard] = position
+                self.left -= 1
+                if not self.left:
+                    self._act(origin)
+        self._post(origin, *rest)
+
+
+def cut_power(nodes: Nodes, victim: Node) -> None:
+    """Nothing leaves the node any more. It returns after an election."""
+    nodes.isolate(victim)
+    tick, ticks = nodes.tick, count()
+
+    def tick_without_it() -> None:
+        passed = next(ticks)
+        if passed == 0:
+            victim.crash()
+        elif passed == DOWN_TICKS:
+            nodes.heal()
+            victim.start()
+            nodes.tick = tick
+        tick()
+
+    nodes.tick = tick_without_it
+
+
+async def restore(asked: Administrator) -> None:
+    with suppress(PreconditionFailed):  # An earlier attempt got further.
+        await asked.backups.begin_restore(7, revision=1, saved_ms=1)
+        await asked.backups.restore(7, "default", [SavedKey(b"k", b"v", 1, 0, 0)])
+    await asked.backups.finish_restore(7)
+
+
+CHANGES = {
+    "add": (lambda asked, _: asked.change_replicas(Replicas(SHARD, "add", SPARE), MINE), {1, 2, 3, 4}),
+    "remove": (lambda asked, _: asked.change_replicas(Replicas(SHARD, "remove", FIRST), MINE), {2, 3, 4}),
+    "move": (lambda asked, _: asked.change_replicas(MOVE, MINE), {2, 3, 4}),
+    "cancel": (lambda asked, _: asked.ops.cancel(2), {1, 2, 3}),
+    "drain": (lambda asked, _: asked.ops.file(Drain((FIRST,)), MINE), {1, 2, 3}),
+    "undrain": (lambda asked, _: asked.ops.file(Undrain((SPARE,)), MINE), {1, 2, 3}),
+    "label": (lambda asked, _: asked.ops.file(Label((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
+    "decommission": (lambda asked, _: asked.ops.file(Decommission((FIRST,)), MINE), {2, 3, 4}),
+    "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE, force=True), {2, 3, 4}),
+    "restore": (lambda asked, _: restore(asked), {1, 2, 3}),
+}
+"""The call, and the nodes that vote in the shard afterwards."""
+BEFORE = {"undrain": Drain((SPARE,)), "remove": Replicas(SHARD, "add", SPARE)}
+
+
+def survives(kind: str, step: int) -> bool:
+    """Runs a change whose leader is lost at that step; False if it has fewer steps."""
+    nodes, (call, wanted) = cluster(empty=kind == "restore"), CHANGES[kind]
+    if kind in BEFORE:
+        file(nodes, BEFORE[kind])
+        ended(nodes)
+    op_id = nodes[ASKED].engine.directory.next_change
+    if kind == "cancel":
+        nodes.hold_snapshots = True
+        file(nodes, MOVE)
+        nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
+    wire = Tripwire(nodes, step, partial(cut_power, nodes))
+
+    def answered() -> bool:
+        with suppress(Unavailable, NotLeader, OutcomeUnknown):
+            administer(nodes, call(nodes[ASKED].administration, nodes))
+            return True
+        return False
+
+    nodes.until(answered, "the operator's call to succeed")
+    op = ended(nodes)
+    tripped, wire.left = wire.left <= 0, 0
+    nodes.until(lambda: not nodes.cuts, "the leader to return")
+    directory, leader = nodes[ASKED].engine.directory, nodes.lead()
+    assert (op_id, "cancelled" if kind == "cancel" else "done") == (op.id, op.state), f"step {step}"
+    assert wanted == voters(leader) == {placed.node for placed in directory.shards[SHARD].replicas}
+    assert not leader.replica().raft.configuration.learners
+    assert (kind in ("decommission", "replace")) == (FIRST not in directory.nodes)
+    assert kind != "drain" or leader is not nodes[FIRST]
+    nodes.until(lambda: not leader.engine.directory.restoring, "the leader to hear of the end")
+    assert b"v" == nodes.get(leader, b"k").result.entry.value
+    return tripped
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", CHANGES)
+def test_a_change_survives_the_loss_of_its_leader_at_every_step(kind: str) -> None:
+    """It is filed once and ends as wanted, whether the catalog's leader or the shard's loses power."""
+    steps = next(step for step in count() if not survives(kind, step))
+    assert steps >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "step"), [("move", 1), ("drain", 2), ("decommission", 12), ("restore", 5)])
+def test_a_change_survives_the_loss_of_its_leader(kind: str, step: int) -> None:
+    """A few cases of the long test."""
+    assert survives(kind, step)
+
+
+@pytest.mark.slow
+def test_a_cancel_at_any_step_tells_the_truth() -> None:
+    """The op ends as cancelled if the old members are there, and as done if the new ones are."""
+    outcomes = set()
+    for step in count(1):
+        nodes = cluster()
+        asked = nodes[ASKED]
+        cancel = partial(asked.engine.shared_directory.update, partial(with_cancel, op_id=2, now_ms=1), lambda _: None)
+        wire = Tripwire(nodes, step, lambda _: asked.scheduler.call_soon(cancel))  # noqa: B023 - called in this round
+        administer(nodes, asked.administration.change_replicas(MOVE))
+        op = ended(nodes)
+        assert {"cancelled": {1, 2, 3}, "done": {2, 3, 4}}[op.state] == voters(nodes.lead())
+        outcomes.add(op.note)
+        if wire.left > 0:
+            break
+    assert {"cancelled by an operator", "the cancel came too late", ""} == outcomes
+
+
+@pytest.mark.slow
+def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
+    """The node is the catalog's preferred leader, and would get it back."""
+    nodes = cluster()
+    first = nodes[FIRST]
+    file(nodes, Drain((FIRST,)))
+    assert ("done", False, False) == (ended(nodes).state, first.leads(), first.leads(CATALOG))
+    first.stop()
+    first.labels = {"zone": "z"}
+    first.start()
+    term = nodes.lead(CATALOG).replica(CATALOG).raft.term
+    nodes.tick(170)
+    listed = first.engine.directory.nodes[FIRST]
+    assert ("drained", "z", term) == (listed.state, listed.zone, first.replica(CATALOG).raft.term)
+    with pytest.raises(PreconditionFailed, match="in its settings"):
+        file(nodes, Label((FIRST,), {"zone": "y"}))
+    file(nodes, Undrain((FIRST,)))
+    nodes.until(lambda: first.leads(CATALOG), "the leadership to come home")
+
+
+def test_a_drain_spreads_the_leaderships() -> None:
+    """One neighbour that took them all would have twice the load of the other."""
+    nodes = Nodes(3, shards=12)
+    shards = [ShardId(number) for number in range(1, 13)]
+    for shard in shards:
+        nodes.make_leader(nodes[FIRST], shard)
+    administer(nodes, nodes[2].administration.ops.file(Drain((FIRST,))))
+    nodes.until(lambda: not nodes[2].engine.directory.open_ops(), "the drain")
+    assert [0, 6, 6] == [sum(nodes[node].leads(shard) for shard in shards) for node in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(("unwilling", "taker"), [(2, 3), (3, 2)])
+def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
+    """Whichever is asked first."""
+    nodes = cluster()
+    nodes[unwilling].engine.leaderships.draining = True
+    file(nodes, Drain((FIRST,)))
+    assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
+
+
+def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
+    """The other voters are shutting down."""
+    nodes = cluster()
+    nodes.make_leader(nodes[2], CATALOG)
+    for other in (2, 3):
+        nodes[other].engine.leaderships.draining = True
+    file(nodes, Drain((FIRST,)))
+    nodes.tick(10)
+    assert ["n1 to hand leaderships over"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
+    for codes in (["node_drained"], ["op_stalled", "node_drained"]):
+        assert codes == [found.code for found in administer(nodes, nodes[ASKED].administration.cluster()).findings]
+        nodes[3].clock.advance_ns(STALLED_MS * 1_000_000)
+
+
+@pytest.mark.parametrize("goal", [Drain((FIRST,)), Decommission((NodeId(3),))])
+def test_an_op_wakes_the_groups_that_it_needs(goal: Goal) -> None:
+    """No client would."""
+    nodes = cluster()
+    nodes.until(lambda: nodes[FIRST].replica().asleep, "the shard to sleep")
+    file(nodes, goal)
+    assert "done" == ended(nodes).state
+
+
+def test_a_dead_node_is_drained_and_decommissioned() -> None:
+    """Neither op waits for its answer."""
+    nodes = cluster()
+    nodes[3].crash()
+    for goal in (Drain((NodeId(3),)), Decommission((NodeId(3),))):
+        file(nodes, goal)
+        assert "done" == ended(nodes).state
+    assert {1, 2, 4} == voters(nodes.lead())
+
+
+def file_and_fill(nodes: Nodes, goal: Goal) -> None:
+    """Files the op, and fills the spare node's disk before the op may begin."""
+    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "0"))
+    file(nodes, goal)
+    nodes[SPARE].disk_free = 0
+    nodes.tick(22)
+    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "4"))
+
+
+@pytest.mark.slow
+def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
+    """Moves to it would never end, and keep all others in the queue."""
+    nodes = cluster()
+    room = nodes[SPARE].disk_free
+    file_and_fill(nodes, Decommission((NodeId(3),)))
+    nodes.tick(6)
+    assert [] == nodes[ASKED].engine.directory.shards_on((SPARE,))
+    nodes[SPARE].disk_free = room
+    assert "done" == ended(nodes).state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("full", [(2,), (3,), (2, 3)])
+def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int, ...]) -> None:
+    """They would hand the leadership back to it before they had removed it, five times a second and for ever."""
+    nodes = cluster()
+    leader = nodes.make_leader(nodes[next(number for number in (3, 2, 1) if number not in full)])
+    for number in full:
+        nodes[number].disk_free = 0
+    nodes.tick(22)
+    file(nodes, Replicas(SHARD, "move", leader.node, SPARE))
+    assert "done" == ended(nodes).state
+
+
+def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
+    """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
+    nodes = cluster()
+    with patch.object(nodes[FIRST].engine.reconciler, "tick"):
+        file(nodes, Replicas(SHARD, "remove", NodeId(2)))
+        nodes.until(lambda: nodes[2].engine.directory.shards[SHARD].change is not None, "the removal to begin")
+        nodes[3].crash()
+        nodes.tick(DOWN_TICKS)
+    assert ("failed", "shard 1 would be left without a quorum") == (ended(nodes).state, ended(nodes).note)
+    assert {1, 2, 3} == voters(nodes[FIRST])
+    nodes.put(nodes[FIRST], b"still served")
+    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    assert ("done", {1, 2, 4}) == (ended(nodes).state, voters(nodes[FIRST]))
+
+
+def test_no_voter_leaves_before_its_successor_is_filled() -> None:
+    """Meanwhile the snapshots share the limit, which may change while they are sent, and the op says what it waits for."""
+    nodes = cluster()
+    asked = nodes[ASKED].administration
+    nodes.hold_snapshots = True
+    file(nodes, Decommission((NodeId(3),)))
+    nodes.tick(20)
+    assert {1, 2, 3} == voters(nodes.lead())
+    assert [0, 0] == [pace() for pace in nodes.paces]
+    administer(nodes, asked.change_setting("ops.bytes-per-second", "8MiB"))
+    assert [4 << 20, 4 << 20] == [pace() for pace in nodes.paces]
+    (op,) = administer(nodes, asked.ops.listed())
+    assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.ops.steps(op))]
+
+
+@pytest.mark.interpreted
+def test_build_that_drops_a_leaving_voter_early_is_caught() -> None:
+    """The canary of the test above."""
+    with broken("empty_learner_takes_over"), pytest.raises(AssertionError, match=r"\{1, 2, 3\} =="):
+        test_no_voter_leaves_before_its_successor_is_filled()
+
+
+def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> None:
+    """Clients would miss keys."""
+    nodes = cluster(empty=True)
+    asked = nodes[ASKED].administration
+    administer(nodes, asked.backups.begin_restore(7, revision=1, saved_ms=1))
+    administer(nodes, asked.ops.cancel(2))
+    with pytest.raises(PreconditionFailed, match="was cancelled"):
+        administer(nodes, asked.backups.finish_restore(7))
+    assert "until a backup is restored" in nodes.get(nodes[FIRST], b"k").result.message
+    administer(nodes, restore(asked))
+    assert (2, "done") == (ended(nodes).id, ended(nodes).state)
+
+
+def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The move ends between the check and the write."""
+    nodes = cluster()
+    asked = nodes[ASKED]
+    nodes.hold_snapshots = True
+    file(nodes, MOVE)
+    nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
+    transforms = []
+
+    async def delayed(transform: Callable[..., Any]) -> None:
+        transforms.append(transform)
+
+    monkeypatch.setattr(Administrator, "_update", staticmethod(delayed))
+    administer(nodes, asked.administration.change_replicas(Replicas(SHARD, "remove", SPARE)))
+    nodes.held_snapshots.pop()()
+    assert "done" == ended(nodes).state
+    with pytest.raises(PreconditionFailed, match="meanwhile"):
+        transforms[-1](asked.engine.directory)
+
+
+def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
+    """The node leads nothing, and would still accept a leadership."""
+    nodes = cluster()
+    nodes.hold_calls = lambda call: (
+        call.kind in (KIND_DIRECTORY, KIND_DIRECTORY_PUSH) and SPARE in (call.origin.node, call.target)
+    )
+    file(nodes, Drain((SPARE,)))
+    nodes.tick(10)
+    assert nodes[ASKED].engine.directory.open_ops()
+    nodes.hold_calls = lambda _: False
+    assert "done" == ended(nodes).state
+
+
+def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
+    """It may still lead. An earlier absence does not count."""
+    nodes = cluster()
+    silent_ticks = SILENT_ELECTIONS * nodes.settings.election_timeout_ticks
+    nodes.isolate(nodes[SPARE])
+    nodes.tick(silent_ticks)
+    nodes.heal()
+    nodes.tick(STEP_EVERY_TICKS)
+    nodes.isolate(nodes[SPARE])
+    file(nodes, Drain((SPARE,)))
+    nodes.tick(silent_ticks // 2)
+    assert nodes[ASKED].engine.directory.open_ops()
+    assert "done" == ended(nodes).state
+
+
+@pytest.mark.slow
+def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
+    """Its shard could get no other change."""
+    nodes = cluster()
+    file_and_fill(nodes, MOVE)
+    nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
+    assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
+    assert "node n4 is down, full or stuck" == ended(nodes).note
+
+
+def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
+    """The empty replica knows no leader at first. A load balancer would drop the whole host for that."""
+    nodes = cluster()
+    spare = nodes[SPARE]
+    nodes.make_leader(nodes[2], CATALOG)
+    nodes.cut(nodes[FIRST], spare)
+    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    nodes.until(lambda: bool(spare.engine.replicas), "the empty replica")
+    nodes.heal()
+    for _ in range(20):
+        assert [] == [check.name for check in checks(spare.host, draining=False) if not check.ok]
+        nodes.tick()
+    assert {1, 2, 4} == voters(spare)
+
+
+def test_a_changed_setting_is_confirmed_with_its_unit() -> None:
+    """Who means 20 minutes sees that the cluster has understood seconds."""
+    nodes = cluster()
+    changed = nodes[ASKED].administration.change_setting("heal.after", "20")
+    assert "heal.after is 20s in the whole cluster" == administer(nodes, changed)

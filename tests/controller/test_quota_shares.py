@@ -1,0 +1,56 @@
+"""The arithmetic of shares (`raftcache/controller/quota_shares.py`)."""
+
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftcache.controller.quota_shares import Claim, apportion, ideal_shares, next_shares
+
+
+def fresh(limit: int, slots: list[int]) -> list[Claim]:
+    return [Claim(each, share, 0) for each, share in zip(slots, apportion(limit, slots), strict=True)]
+
+
+def fill(limit: int, claims: list[Claim], busy: int, *, evicts: bool) -> None:
+    """For 40 rounds the first `busy` shards fill whatever they get."""
+    for _ in range(40):
+        for place, share in enumerate(next_shares(limit, claims, evicts=evicts)):
+            claims[place].share = share
+            if place < busy:
+                claims[place].used, claims[place].wanted = share, 1
+
+
+@pytest.mark.slow
+@given(st.integers(1, 10_000), st.lists(st.integers(1, 9000), min_size=1, max_size=6), st.booleans(), st.integers())
+def test_shards_never_hold_more_than_the_limit(limit: int, slots: list[int], evicts: bool, seed: int) -> None:
+    """Though steps reach only some shards, and shards write between their report and their new share."""
+    claims, draw = fresh(limit, slots), random.Random(seed)
+    for _ in range(30):
+        assert limit == sum(ideal_shares(limit, claims, evicts=evicts))
+        for claim, share in zip(claims, next_shares(limit, claims, evicts=evicts), strict=True):
+            assert share >= 0
+            claim.used = draw.choice([claim.used, claim.share, draw.randint(0, claim.share)])
+            claim.wanted = draw.choice([0, 1, limit // 3])
+            claim.share = draw.choice([share, share, claim.share])
+        assert sum(claim.share if evicts else max(claim.share, claim.used) for claim in claims) <= limit
+
+
+@pytest.mark.parametrize(("evicts", "least"), [(False, 100_000), (True, 95_000)])
+@pytest.mark.parametrize("shards", [2, 64])
+def test_a_lone_shard_borrows_the_whole_limit(shards: int, evicts: bool, least: int) -> None:
+    """With eviction the others keep a little, or they would evict their first keys."""
+    claims = fresh(100_000, [256] * shards)
+    fill(100_000, claims, 1, evicts=evicts)
+    assert claims[0].used >= least
+
+
+def test_with_eviction_lenders_get_their_part_back_and_shares_come_to_rest() -> None:
+    """When all shards are full, slots decide."""
+    claims = fresh(100_000, [1, 1, 2])
+    fill(100_000, claims, 1, evicts=True)
+    fill(100_000, claims, 3, evicts=True)
+    shares = [claim.share for claim in claims]
+    assert pytest.approx([25_000, 25_000, 50_000], rel=0.02) == shares
+    assert shares == next_shares(100_000, claims, evicts=True)

@@ -1,1 +1,0 @@
-"""The fronts: real gRPC over loopback."""

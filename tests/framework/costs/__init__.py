@@ -1,0 +1,1 @@
+"""The costliest requests, and nodes that measure what a request costs them."""

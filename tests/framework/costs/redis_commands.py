@@ -1,0 +1,343 @@
+"""Every Redis command with the largest and most repetitive arguments that the limits allow.
+
+`TEMPLATES` has one line for each command and subcommand. `loads_of` turns a line into loads: the command alone, pipelined, in MULTI and
+in a script. `combined_loads` adds those whose cost comes from several commands or clients together. The test beside this module runs
+them at reduced sizes and counts their work. `benchmarks/cpu/request_costs.py` runs them at full size on a real node.
+
+In a template, a word in lower case is a placeholder (see `_argument`), and `...` repeats the words in brackets before it.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import hiredis
+
+Command = list[bytes]
+
+TEMPLATES = {
+    "get": "key",
+    "set": "key value [GET]...",
+    "setex": "key 1000 value",
+    "psetex": "key 1000000 value",
+    "getset": "key value",
+    "setnx": "key value",
+    "getdel": "key",
+    "getex": "key [PERSIST]...",
+    "mget": "[key]...",
+    "mset": "[key value]...",
+    "msetnx": "[key value]...",
+    "incr": "key",
+    "decr": "key",
+    "incrby": "key 1",
+    "decrby": "key 1",
+    "incrbyfloat": "{t}float float",
+    "append": "key value",
+    "strlen": "key",
+    "getrange": "key 1 -1",
+    "substr": "key 1 -1",
+    "setrange": "key 1 X",
+    "del": "[key]...",
+    "unlink": "[key]...",
+    "exists": "[key]...",
+    "touch": "[key]...",
+    "type": "key",
+    "expire": "key 1000 [XX]...",
+    "pexpire": "key 1000000 [XX]...",
+    "expireat": "key 4000000000 [XX]...",
+    "pexpireat": "key 4000000000000 [XX]...",
+    "ttl": "key",
+    "pttl": "key",
+    "expiretime": "key",
+    "pexpiretime": "key",
+    "persist": "key",
+    "rename": "key {t}other",
+    "renamenx": "key {t}other",
+    "copy": "key {t}other [REPLACE]...",
+    "memory|usage": "key [SAMPLES 0]...",
+    "object|encoding": "key",
+    "select": "0",
+    "flushdb": "SYNC",
+    "flushall": "SYNC",
+    "dbsize": "",
+    "scan": "0 COUNT 1000000 [MATCH pattern]...",
+    "keys": "pattern",
+    "randomkey": "",
+    "multi": "",
+    "exec": "",
+    "discard": "",
+    "unwatch": "",
+    "watch": "[key]...",
+    "eval": "script count [key]...",
+    "eval_ro": "script count [key]...",
+    "evalsha": "sha count [key]...",
+    "evalsha_ro": "sha count [key]...",
+    "script|load": "script",
+    "script|exists": "[word]...",
+    "script|flush": "SYNC",
+    "script|kill": "",
+    "hello": "2 [SETNAME channel]...",
+    "auth": "value value",
+    "ping": "value",
+    "echo": "value",
+    "quit": "[word]...",
+    "reset": "",
+    "client|id": "",
+    "client|getname": "",
+    "client|setname": "channel",
+    "client|setinfo": "LIB-NAME channel",
+    "client|no-evict": "ON",
+    "client|info": "",
+    "client|list": "ID [number]...",
+    "info": "ALL [word]...",
+    "config|get": "[pattern]...",
+    "config|set": "NOTIFY-KEYSPACE-EVENTS AKE",
+    "time": "",
+    "role": "",
+    "wait": "0 0",
+    "command": "",
+    "command|info": "[CLUSTER]...",
+    "command|count": "",
+    "command|list": "",
+    "command|docs": "[word]...",
+    "command|getkeys": "MGET [key]...",
+    "subscribe": "[channel]...",
+    "unsubscribe": "[channel]...",
+    "psubscribe": "[pattern]...",
+    "punsubscribe": "[pattern]...",
+    "ssubscribe": "[channel]...",
+    "sunsubscribe": "[channel]...",
+    "publish": "channel value",
+    "spublish": "channel value",
+    "pubsub|channels": "pattern",
+    "pubsub|shardchannels": "pattern",
+    "pubsub|numsub": "[channel]...",
+    "pubsub|shardnumsub": "[channel]...",
+    "pubsub|numpat": "",
+    "cluster|slots": "",
+    "cluster|shards": "",
+    "cluster|nodes": "",
+    "cluster|info": "",
+    "cluster|myid": "",
+    "cluster|keyslot": "value",
+    "cluster|countkeysinslot": "15891",
+    "cluster|getkeysinslot": "15891 1000000",
+    "readonly": "",
+    "readwrite": "",
+    "asking": "",
+}
+"""The arguments of each command, by its name in the command table. 15891 is the slot of the tag `{t}`."""
+
+PACED = {"mget", "mset", "del", "unlink", "exists", "touch"} | {
+    name for name in TEMPLATES if name.endswith("subscribe")
+}
+"""The commands that may have `Sizes.arguments` arguments. The others may have `Sizes.step_arguments`."""
+END = b"the end of the load"
+"""The last reply to every load, unless the node closes the connection."""
+
+_CLUSTER_PORT = ("cluster|", "readonly", "readwrite", "asking")
+_SCRIPT = b"return redis.call('mget', unpack(KEYS, 1, math.min(#KEYS, 7990)))"
+_LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) end return last"
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """The limits that the loads fill. The defaults are those of a node with default settings."""
+
+    arguments: int = 200_001
+    step_arguments: int = 10_000
+    job_keys: int = 5_000
+    job_arguments: int = 50_000
+    key_bytes: int = 400
+    name_bytes: int = 1024
+    """Of a channel or pattern."""
+    value_bytes: int = 1 << 20
+    job_bytes: int = 4 << 20
+    argument_bytes: int = 20 << 20
+    command_bytes: int = 64 << 20
+    script_arguments: int = 7_990
+    """Of a command that a script calls. Lua passes no more to a function."""
+    repeats: int = 150
+    """How often a command is repeated in a pipeline, a MULTI or a script: more often than one connection may have in flight."""
+
+    @property
+    def large_key(self) -> bytes:
+        """The longest key. `Load.before` gives it the largest value."""
+        return b"{t}".ljust(self.key_bytes, b"a")
+
+
+@dataclass
+class Load:
+    """What one client sends in one piece."""
+
+    name: str
+    commands: list[Command]
+    before: list[Command] = field(default_factory=list)
+    """What another client does first."""
+    listeners: list[list[Command]] = field(default_factory=list)
+    """What further clients send before the load. They stay connected while it runs."""
+    cluster_port: bool = False
+
+    def encoded(self) -> bytes:
+        """Returns the bytes to send, which end with a command whose reply contains `END`."""
+        return encoded(self.commands)
+
+
+def encoded(commands: list[Command]) -> bytes:
+    """Returns the commands in Redis' protocol. Behind them come commands that are answered with `END` in any state of a client."""
+    return b"".join([hiredis.pack_command(tuple(each)) for each in [*commands, [b"RESET"], [b"PING", END]]])
+
+
+def encoded_for_listener(commands: list[Command]) -> bytes:
+    """Returns the same as `encoded`, but the client keeps its subscriptions."""
+    return b"".join([hiredis.pack_command(tuple(each)) for each in [*commands, [b"PING", END]]])
+
+
+def all_loads(sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads of all commands, and then the combined ones."""
+    for name in TEMPLATES:
+        yield from loads_of(name, sizes)
+    yield from combined_loads(sizes)
+
+
+def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads of one command."""
+
+    def load(title: str, commands: list[Command]) -> Load:
+        value = bytes(sizes.value_bytes)
+        before = [[b"MSET", sizes.large_key, value, b"{t}", value], [b"SCRIPT", b"LOAD", _SCRIPT]]
+        return Load(f"{name}: {title}", commands, before, cluster_port=name.startswith(_CLUSTER_PORT))
+
+    one = command_of(name, sizes, "largest", 0)
+    times = max(1, min(sizes.repeats, sizes.command_bytes // _bytes_of(one) - 1))
+    yield load("alone", [one])
+    yield load("with an oversized argument", [[*one[: max(1, len(one) - 1)], b"9" * sizes.argument_bytes]])
+    yield load("pipelined", [one] * times)
+    yield load("in MULTI", _multi([one] * times))
+    yield load("in a script", [_in_script(one, sizes.repeats)])
+    if "..." not in TEMPLATES[name]:
+        return
+    most = sizes.arguments if name in PACED else sizes.step_arguments
+    repeated = command_of(name, sizes, "repeated", most)
+    yield load("the same argument", [repeated])
+    yield load("the same argument in MULTI", _multi([repeated]))
+    yield load(
+        "the same argument in a script", [_in_script(command_of(name, sizes, "repeated", sizes.script_arguments), 2)]
+    )
+    # Each pattern is compiled in a step of its own, and the most that are allowed would take minutes.
+    has_patterns = "[pattern]" in TEMPLATES[name]
+    yield load("the longest arguments", [command_of(name, sizes, "largest", sizes.repeats if has_patterns else most)])
+    yield load(
+        "different arguments", [command_of(name, sizes, "different", sizes.step_arguments if has_patterns else most)]
+    )
+    if "[key" in TEMPLATES[name]:
+        step = 2 if "[key value]" in TEMPLATES[name] else 1
+        yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.job_keys))])
+        yield load(
+            "keys of one slot in a script",
+            [_in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.job_keys)), 2)],
+        )
+
+
+def combined_loads(sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads whose cost is the product of two things, each of which is within its limit."""
+    key, value, many = sizes.large_key, bytes(sizes.value_bytes), range(sizes.step_arguments - 1)
+    stored = [[b"SET", key, value], [b"SET", b"{t}", value], [b"SET", b"{t}s", b"1"]]
+    commands = range(sizes.command_bytes // 256)
+    yield Load("MULTI: the most writes", _multi([[b"SET", b"%d" % number, b""] for number in commands]))
+    yield Load("MULTI: the most commands without keys", _multi([[b"PING"] for _ in commands]))
+    yield Load("MULTI: the most reads of one slot", _multi([[b"GET", b"{t}s"]] * (sizes.job_arguments // 2)), stored)
+    yield Load("MULTI: changes of one value", _multi([[b"SETRANGE", b"{t}", b"1", b"x"]] * len(many) * 2), stored)
+    copies = [[[b"COPY", key, b"{t}%d" % number], [b"SETRANGE", b"{t}%d" % number, b"1", b"x"]] for number in many[::4]]
+    yield Load("MULTI: copies of one value", _multi([command for pair in copies for command in pair]), stored)
+    yield Load("script: the same value in its reply", [[b"EVAL", _echoing(sizes, 24), b"0"]])
+    yield Load("script: a reply beyond the limit", [[b"EVAL", _echoing(sizes, 40), b"0"]])
+    yield Load("script: the largest reply of a call", [_in_script([b"MGET", *[key] * 15], 2)], stored)
+    yield Load("MGET: the largest reply of one slot", [[b"MGET", *[key] * 15], [b"MGET", *[key] * 31]], stored)
+    pages = [b"page%d" % number for number in range(64)]
+    yield Load("MGET: large values of many slots", [[b"MGET", *pages * 4]], [[b"SET", each, value] for each in pages])
+    keys = [[b"MSET", *[part for number in many for part in (_named(b"a", number, sizes.key_bytes), b"")]]]
+    for name in ("scan", "keys"):
+        yield Load(f"{name}: many long keys", [command_of(name, sizes, "largest", 0)], keys)
+    yield Load("keys: all of many", [[b"KEYS", b"*"]], keys)
+    patterns = [[b"PSUBSCRIBE", *[b"*%d*x" % number for number in many]]]
+    channel = b"a" * sizes.name_bytes
+    yield Load("PUBLISH: many patterns", [[b"PUBLISH", channel, b"m"]] * 3, listeners=[patterns])
+    matching = [[b"PSUBSCRIBE", *[b"*[^%d]" % number for number in many]]]
+    yield Load("PUBLISH: many patterns that match", [[b"PUBLISH", channel, value]], listeners=[matching])
+    crowd = [[[b"SUBSCRIBE", channel]]] * sizes.repeats
+    yield Load("PUBLISH: many subscribers", [[b"PUBLISH", channel, value]] * 3, listeners=crowd)
+    yield Load("CLIENT LIST: many clients", [[b"CLIENT", b"LIST"]] * 3, listeners=crowd)
+    channels = [command_of("subscribe", sizes, "different", sizes.arguments // 4)]
+    yield Load("PUBSUB: many channels", [[b"PUBSUB", b"CHANNELS"]], listeners=[channels])
+    users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]
+    events = [command_of("mset", sizes, "one slot", sizes.job_keys)]
+    yield Load("keyspace events: many patterns and keys", events, listeners=[users])
+
+
+def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
+    """Returns the command with as many repetitions as fit into `count` arguments and into the limit of bytes, and at least one.
+
+    `shape` says what the placeholders become: the `largest` arguments, short `repeated` ones, short `different` ones, or different
+    keys of `one slot`. Repeated and largest keys have the largest value stored.
+    """
+    fixed, _, rest = TEMPLATES[name].partition("[")
+    command = name.upper().encode().split(b"|") + [_argument(word, sizes, "largest", 0) for word in fixed.split()]
+    words, size, number = rest.removesuffix("]...").split(), _bytes_of(command), 0
+    while words:
+        group = [_argument(word, sizes, shape, number) for word in words]
+        size, number = size + _bytes_of(group), number + 1
+        if number > 1 and (len(command) + len(group) > count or size > sizes.command_bytes):
+            break
+        command += group
+    if b"count" in command:
+        command[2] = b"%d" % (len(command) - 3)
+    return command
+
+
+def _argument(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
+    largest, number = shape == "largest", 0 if shape == "repeated" else number
+    match word:
+        case "key" if shape in ("largest", "repeated"):
+            return sizes.large_key if largest else b"{t}"
+        case "key":
+            return b"%b%d" % (b"{t}" if shape == "one slot" else b"", number)
+        case "value":
+            return bytes(sizes.value_bytes if largest else 1)
+        case "channel" | "word":
+            return _named(b"a", number, sizes.name_bytes if largest else 1)
+        case "pattern" if largest:
+            # A matcher that backtracks takes exponential time for this, on names that consist of `a`.
+            return (b"*a" * sizes.name_bytes + b"*%db" % number)[-sizes.name_bytes :]
+        case "pattern":
+            return b"%d*" % number
+        case "number":
+            return b"%d" % number
+        case "float":
+            return b"9" * 2000 + b"e999"
+        case "script":
+            return _SCRIPT.ljust(sizes.job_bytes // 2)
+        case "sha":
+            return hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest().encode()
+    return word.encode()
+
+
+def _named(filler: bytes, number: int, size: int) -> bytes:
+    return (b"%d" % number).rjust(size, filler)
+
+
+def _bytes_of(arguments: list[bytes]) -> int:
+    """Returns what the parser charges for the arguments."""
+    return sum(48 + len(each) for each in arguments)
+
+
+def _multi(commands: list[Command]) -> list[Command]:
+    return [[b"MULTI"], *commands, [b"EXEC"]]
+
+
+def _in_script(command: Command, times: int) -> Command:
+    return [b"EVAL", _LOOP, b"1", b"{t}", b"%d" % times, *command]
+
+
+def _echoing(sizes: Sizes, values: int) -> bytes:
+    return b"local v, r = ('x'):rep(%d), {} for i = 1, %d do r[i] = v end return r" % (sizes.value_bytes, values)

@@ -1,0 +1,1 @@
+"""Request traces and reference policies for the tests of eviction."""

@@ -1,0 +1,1 @@
+"""In-memory replacements for the disk, the clock, threads and LMDB."""

@@ -1,0 +1,23 @@
+"""Work beside the loop, without threads: done at once, in order."""
+
+from collections.abc import Callable
+
+from raftcache.storage.fs.background import Job, Post, Work
+
+
+class InlineBackground:
+    """Does the work at once; its continuation comes through `post`."""
+
+    def __init__(self, post: Post) -> None:
+        self._post = post
+
+    def start(self, name: str, work: Work) -> Job:
+        job = Job()
+        job.run(work, self._post)
+        return job
+
+
+def run_inline(work: Callable[[], None], done: Callable[[], None]) -> None:
+    """Where the node runs blocking work in a thread."""
+    work()
+    done()

@@ -1,0 +1,1 @@
+"""Gateways over nodes that run in the test's own process."""

@@ -1,0 +1,156 @@
+"""Redis fronts on the nodes of `tests.framework.nodes.cluster`: production code from the bytes of a socket down, moved by hand.
+
+fronts = Fronts(shards=2)
+wire = fronts.connect(fronts.nodes[1])
+wire.call("SET k v")                      the reply; ticks pass only while it is awaited
+wire.send("INCR n", "GET n")              one read of the socket; `wire.replies(2)` awaits the replies
+"""
+
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+
+import hiredis
+
+from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.listener import ClientLimits, ClientPort, Clients
+from raftcache.gateway.redis.connection import RedisConnection
+from raftcache.gateway.redis.server import RedisFront, RedisSettings
+from raftcache.ids import ShardId
+from raftcache.node.namespaces import NamespaceCatalog
+from raftcache.server.listeners import routes_of
+from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.nodes.cluster import Node, Nodes
+
+Words = str | Sequence[bytes]
+PATIENT = RedisSettings(deadline_ms=20_000)
+LIMITS = KvLimits(), GatewaySettings()
+
+
+def packed(*commands: Words) -> bytes:
+    """As a client sends them."""
+    return b"".join(hiredis.pack_command(tuple(each.split() if isinstance(each, str) else each)) for each in commands)
+
+
+class Wire:
+    """A client, and the transport of its connection. An error reply is a `str`."""
+
+    def __init__(self, fronts: "Fronts", connection: RedisConnection) -> None:
+        self.fronts, self.connection = fronts, connection
+        self.received = bytearray()
+        self.closed = False
+        self._reader = hiredis.Reader(replyError=str)
+        self._replies: list[object] = []
+        connection.connection_made(self)
+
+    def send(self, *commands: Words) -> None:
+        self.connection.data_received(packed(*commands))
+
+    def replies(self, count: int) -> list[object]:
+        self.fronts.until(lambda: len(self._replies) >= count)
+        taken, self._replies = self._replies[:count], self._replies[count:]
+        return taken
+
+    def pipeline(self, *commands: Words) -> list[object]:
+        self.send(*commands)
+        return self.replies(len(commands))
+
+    def call(self, command: Words) -> object:
+        return self.pipeline(command)[0]
+
+    def write(self, data: bytes) -> None:
+        self.received += data
+        self._reader.feed(data)
+        while (reply := self._reader.gets()) is not False:
+            self._replies.append(reply)
+
+    def get_extra_info(self, name: str) -> object:
+        tcp = SimpleNamespace(fileno=lambda: 9, setsockopt=lambda *_: None)
+        return {"peername": ("127.0.0.1", 50_000), "sockname": ("127.0.0.1", 7403), "socket": tcp}.get(name)
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def close(self) -> None:
+        self.closed = True
+        self.connection.connection_lost(None)
+
+    def pause_reading(self) -> None:
+        pass
+
+    abort, resume_reading = close, pause_reading
+
+
+class Fronts:
+    """See the module."""
+
+    def __init__(
+        self,
+        count: int = 3,
+        *,
+        shards: int = 1,
+        settings: RedisSettings = PATIENT,
+        limits: tuple[KvLimits, GatewaySettings] = LIMITS,
+        **engine_settings: int,
+    ) -> None:
+        self.limits = limits
+        self.nodes = Nodes(count, init=False, **engine_settings)
+        self.settings = settings
+        self.fronts: dict[Node, RedisFront] = {}
+        self._timers: list[tuple[Node, int, Callable[[], None]]] = []
+        for node in self.nodes:
+            node.clock.jump_wall_ms(1_700_000_000_000)
+            self.attach(node)
+        self.nodes.init(shards)
+        for shard in range(shards):
+            self.nodes.lead(ShardId(shard + 1))
+        first = self.connect(self.nodes.lead())
+        assert 0 == first.call("DBSIZE")  # Creates database 0.
+        first.close()
+
+    def attach(self, node: Node) -> None:
+        """Gives a node that has started its front."""
+        host, call_soon = node.host, node.scheduler.call_soon
+        assert host is not None
+
+        def call_later(seconds: float, callback: Callable[[], None]) -> None:
+            self._timers.append((node, node.clock.monotonic_ns() + int(seconds * 1e9), lambda: call_soon(callback)))
+
+        def on_bug(error: Exception) -> None:
+            raise error
+
+        gateway = Gateway(host, routes_of(host, ""), node.clock, *self.limits)
+        clients = Clients(
+            ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
+        )
+        loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
+        self.fronts[node] = RedisFront(gateway, host.relay, NamespaceCatalog(host), clients, self.settings, loop)
+
+    def connect(self, node: Node | None = None) -> Wire:
+        """By default to a node that does not lead the first shard."""
+        front = self.fronts[node or next(each for each in self.nodes if not each.leads())]
+        return Wire(self, front.connect(ClientPort(front.clients, front.connect)))
+
+    def tick(self) -> None:
+        self.nodes.tick()
+        timers, self._timers = self._timers, []
+        for node, due_ns, callback in timers:
+            if due_ns <= node.clock.monotonic_ns():
+                callback()
+            else:
+                self._timers.append((node, due_ns, callback))
+        self.nodes.run()
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        self.nodes.run()
+        for _ in range(500):
+            assert [] == [event for node in self.nodes for event in node.observer.of("replies_lost")]
+            if condition():
+                return
+            self.tick()
+        raise AssertionError("waited 500 ticks")

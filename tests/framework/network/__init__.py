@@ -1,0 +1,1 @@
+"""Peers, clients and servers that a test controls frame by frame."""

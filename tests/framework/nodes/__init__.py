@@ -1,0 +1,1 @@
+"""Whole clusters in one thread, on simulated disks and an in-memory network."""

@@ -1,0 +1,63 @@
+"""A `Watch` stream to one of the `Nodes`, without a front."""
+
+from typing import Any
+
+from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Call, Refusal
+from raftcache.v1.watch_pb2 import WatchCreate, WatchEvent, WatchRequest, WatchResponse
+from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
+from tests.framework.nodes.cluster import Node
+
+GATEWAY = MemoryNode().gateway()
+
+
+class Stream:
+    """The client's end. Is a `StreamSink`."""
+
+    def __init__(self, node: Node, gateway: Any = GATEWAY) -> None:
+        self.node = node
+        self.responses: list[WatchResponse] = []
+        self.unread: list[bytes] = []
+        self.finished: list[Refusal | None] = []
+        call = Call(WATCH, b"", NO_DEADLINE, NobodyPeer(), None)
+        self.handler = WatchService(gateway, lambda: node.engine.watches).open(call, self)
+
+    def send(self, messages: list[bytes]) -> None:
+        assert not self.finished, "a response after the end"
+        self.unread += messages
+
+    def finish(self, refusal: Refusal | None) -> None:
+        self.finished.append(refusal)
+
+    def resume(self) -> None:
+        return
+
+    def ask(self, watch_id: int = 0, **action: Any) -> None:
+        """Sends one request."""
+        self.handler.receive([WatchRequest(watch_id=watch_id, **action).SerializeToString()])
+
+    def watch(self, watch_id: int = 0, **create: Any) -> "Stream":
+        """Creates a watcher, and reads the answer."""
+        self.ask(watch_id, create=WatchCreate(**create))
+        self.read()
+        return self
+
+    def read(self) -> list[WatchResponse]:
+        """Takes all that can come without time passing. Returns all responses so far."""
+        self.node.nodes.run()
+        while self.unread:
+            taken, self.unread = self.unread, []
+            self.responses += map(WatchResponse.FromString, taken)
+            self.handler.sent(len(taken))
+            self.node.nodes.run()
+        return self.responses
+
+    @property
+    def last(self) -> WatchResponse:
+        return self.read()[-1]
+
+    def events(self, watch_id: int = 0) -> list[WatchEvent]:
+        return [event for response in self.read() if response.watch_id == watch_id for event in response.events]
+
+    def keys(self, watch_id: int = 0) -> list[bytes]:
+        return [event.key for event in self.events(watch_id)]

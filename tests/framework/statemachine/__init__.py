@@ -1,0 +1,1 @@
+"""One shard's state machine in memory, and generated commands for it."""

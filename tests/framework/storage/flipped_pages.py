@@ -1,0 +1,99 @@
+"""Flips single bits in the pages of a live state and reads all of it: `python -m tests.framework.storage.flipped_pages FIRST LAST`.
+
+In a process of its own, because LMDB ends the one that maps a page which makes no sense. Prints the number of each flip and what
+came of it.
+"""
+
+import os
+import random
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import Slot
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Get, GetResult, Put, Scan, ScanResult
+from raftcache.statemachine.scrub import Audit
+from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords, page_bytes
+from tests.framework.statemachine.shard import Shard
+
+KEYS = [b"k%04d" % number for number in range(600)]
+OFFSETS = range(76)
+"""A page's head, and where it lists its records: what no checksum covers."""
+
+
+def write(directory: Path) -> None:
+    """A state with `KEYS`, written in an order of chance."""
+    chance = random.Random(1)
+    records = LmdbRecords(directory, LmdbConfig())
+    shard = Shard(records=records)
+    for key in chance.sample(KEYS, len(KEYS)):
+        shard.one(Put(key, key * chance.randrange(1, 50)))
+    shard.machine.flush()
+    records.close(synced=True)
+
+
+def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
+    """Flips a bit under a running machine. `refused`, `sound`, or what it denied."""
+    machine = Machine(records, KvLimits())
+    said = "sound"
+    place = chance.randrange(2, file.stat().st_size // page_bytes()) * page_bytes() + chance.choice(OFFSETS)
+    with file.open("r+b", buffering=0) as pages:
+        pages.seek(place)
+        (byte,) = pages.read(1)
+        pages.seek(place)
+        pages.write(bytes([byte ^ 1 << chance.randrange(8)]))
+    for key in KEYS:
+        try:
+            result = machine.read(Get(key), slot_of(key))
+            if not (isinstance(result, GetResult) and result.entry is not None and result.entry.value.startswith(key)):
+                return "denied a key"
+        except RaftCacheError:
+            said = "refused"
+    try:
+        found = machine.read(Scan(b""), Slot(-1))
+        if not (isinstance(found, ScanResult) and [entry.key for entry in found.entries] == KEYS):
+            return "denied a key to a scan"
+    except RaftCacheError:
+        said = "refused"
+    try:
+        pages_counted = [machine.read(Scan(lo, limit=100, count_only=True), Slot(-1)) for lo in KEYS[::100]]
+        ends = [(page.count, page.next_key) for page in pages_counted if isinstance(page, ScanResult)]
+        if any(count != 100 or end > lo for (count, end), lo in zip(ends, [*KEYS[100::100], b"\xff"], strict=True)):
+            return "denied a key to a count"
+    except RaftCacheError:
+        said = "refused"
+    try:
+        audit = Audit(machine.table)
+        while not audit.done:
+            audit.step()
+    except RaftCacheError:
+        return "refused"
+    return "denied damage to the scrub" if said == "refused" else said
+
+
+def main(first: int, last: int) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        sound, damaged = Path(folder) / "sound", Path(folder) / "damaged"
+        sound.mkdir()
+        write(sound)
+        for number in range(first, last):
+            damaged.mkdir()
+            shutil.copy(sound / DATA_FILE, damaged)
+            records = LmdbRecords(damaged, LmdbConfig())
+            sys.stdout.write(f"{number} {outcome(records, damaged / DATA_FILE, random.Random(number))}\n")
+            sys.stdout.flush()
+            records.close(synced=False)
+            shutil.rmtree(damaged)
+
+
+if __name__ == "__main__":
+    if os.environ.get("BELIEVE_MISSES"):
+        from raftcache.statemachine.indexes.fingerprints import Fingerprints
+
+        Fingerprints.check_absent = Fingerprints.check_range = lambda *_: None  # type: ignore[method-assign]
+    main(int(sys.argv[1]), int(sys.argv[2]))

@@ -1,0 +1,260 @@
+"""Batches of plain puts: what goes the short way, and that nobody can tell from the answer."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftcache.errors import DeadlineExpired, NotLeader, PermissionDenied
+from raftcache.gateway.gateway import GatewaySettings
+from raftcache.ids import ShardId
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Access, Put, PutMany
+from raftcache.v1 import kv_pb2, types_pb2
+from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
+from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
+
+KEYS = st.binary(max_size=200)
+VALUES = st.binary(max_size=300)
+PLAIN = st.builds(put_item, KEYS.filter(bool), VALUES)
+
+
+@st.composite
+def decorated(draw: st.DrawFn) -> kv_pb2.Operation:
+    """A put with one thing in it that needs more than a put."""
+    item = draw(PLAIN)
+    put = item.put
+    extra = draw(st.integers(0, 7))
+    if extra == 0:
+        put.return_previous = True
+    elif extra == 1:
+        put.conditions.add(key=put.key, exists=draw(st.booleans()))
+    elif extra == 2:
+        put.ttl_ms = 0
+    elif extra == 3:
+        put.lease = 1
+    elif extra == 4:
+        put.namespace = draw(st.sampled_from(["default", "nowhere"]))
+    elif extra == 5:
+        put.stamp.CopyFrom(types_pb2.SessionStamp(session=1, sequence=1, first_unacked=1))
+    elif extra == 6:
+        put.key = b""
+    else:
+        return get_item(put.key)
+    return item
+
+
+def went_the_short_way(caller: Caller) -> bool:
+    return any(isinstance(request.operation, PutMany) for request in caller.node.requests)
+
+
+@pytest.mark.slow
+@given(st.lists(PLAIN, min_size=1, max_size=8))
+def test_plain_puts_are_answered_as_if_sent_alone(items: list[kv_pb2.Operation]) -> None:
+    """The same keys, revisions, headers and results; one request to each shard in place of one for each put."""
+    together, alone = Caller(MemoryNode()), Caller(MemoryNode())
+    results = together.batch(*items)
+    assert went_the_short_way(together)
+    assert len({slot_of(item.put.key) for item in items}) >= len(together.node.requests)
+    for item, result in zip(items, results, strict=True):
+        expected = alone.put(item.put.key, item.put.value)
+        # Puts of one request share their log entry.
+        assert result.put.header.index <= expected.header.index
+        expected.header.index = result.put.header.index
+        assert expected == result.put
+    for item in items:
+        assert alone.get(item.put.key).entry == together.get(item.put.key).entry
+
+
+@given(st.lists(PLAIN, max_size=4), decorated(), st.lists(PLAIN, max_size=4))
+def test_whatever_needs_more_than_a_put_goes_the_long_way(
+    before: list[kv_pb2.Operation], one: kv_pb2.Operation, after: list[kv_pb2.Operation]
+) -> None:
+    """One of them among any number of plain puts is enough; nothing of it is overlooked."""
+    caller = Caller(MemoryNode())
+    assert len(before) + 1 + len(after) == len(caller.batch(*before, one, *after))
+    assert not went_the_short_way(caller)
+
+
+def test_other_encodings_of_a_plain_put_go_the_long_way_and_mean_the_same() -> None:
+    """Fields out of order, twice, unknown, or empty and yet there: protobuf allows it all, and the size shows it."""
+    key, value = b"\x0a\x01k", b"\x12\x01v"
+    for put in (key + b"\x12\x00" + value, value + key + b"\x0a\x01k", key + value + b"\xf8\x07\x01"):
+        operation = b"\x12" + bytes([len(put)]) + put
+        caller = Caller(MemoryNode())
+        answer = caller.answer("Batch", b"\x0a" + bytes([len(operation)]) + operation)
+        assert isinstance(answer, bytes)
+        assert kv_pb2.BatchResponse.FromString(answer).results[0].put.succeeded
+        assert b"v" == caller.get(b"k").entry.value
+        assert not went_the_short_way(caller)
+
+
+def test_limits_hold_for_plain_puts() -> None:
+    """What is too large gets its error in its place, and the others are carried out."""
+    caller = Caller(MemoryNode())
+    results = caller.batch(put_item(b"a", b"1"), put_item(bytes(1000), b"1"), put_item(b"b", bytes(2 << 20)))
+    assert ["", "KEY_TOO_LONG", "VALUE_TOO_LARGE"] == [result.error.reason for result in results]
+    assert b"1" == caller.get(b"a").entry.value
+
+
+def test_plain_puts_are_authorized() -> None:
+    """Each key is: those that the caller may not write get their error in their place."""
+
+    class NotThese:
+        def authorize(self, peer: object, method: str, accesses: Sequence[Access]) -> None:
+            if any(access.lo == b"secret" for access in accesses):
+                raise PermissionDenied("not this key")
+
+    node = MemoryNode()
+    caller = Caller(node, replace(node.gateway(GatewaySettings()), authorizer=NotThese()))
+    results = caller.batch(put_item(b"a", b"1"), put_item(b"secret", b"1"))
+    assert ["", "PERMISSION_DENIED"] == [result.error.reason for result in results]
+    assert not went_the_short_way(caller)
+
+
+def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:
+    """The puts of other shards are not touched by it."""
+    caller = Caller(MemoryNode())
+    caller.node.fail = lambda request: (
+        NotLeader("elsewhere", metadata={"leader_address": OTHER_ADDRESS}) if request.shard == ShardId(1) else None
+    )
+    keys = [b"k%d" % number for number in range(30)]
+    results = caller.batch(*[put_item(key, b"v") for key in keys])
+    for key, result in zip(keys, results, strict=True):
+        assert result.HasField("error") == (caller.node.shard_of(slot_of(key)) == 1)
+        if result.HasField("error"):
+            assert ("NOT_LEADER", "1") == (result.error.reason, result.error.metadata["shard"])
+        else:
+            assert result.put.succeeded
+
+
+def test_puts_to_a_slot_that_moved_are_sent_once_more_by_themselves() -> None:
+    """The shard that has the slot now carries them out, after the others; in their order where they share a key."""
+    node = MemoryNode(shards=2)
+    caller = Caller(node)
+    moved = slot_of(b"k")
+    old = node.shard_of(moved)
+    new = ShardId(3 - old)
+    node.machines[old]._keys.owned = _without(node.machines[old]._keys.owned, moved)
+    node.machines[new]._keys.owned = b"\1" * 16384
+    node.shard_of = lambda slot: new if slot == moved else old  # type: ignore[method-assign]
+    owners = [old] * 16384
+    node.slot_owners = lambda: owners  # type: ignore[method-assign]
+    stays = [key for key in (b"k%d" % number for number in range(99)) if node.machines[old]._keys.owned[slot_of(key)]][
+        :3
+    ]
+    results = caller.batch(
+        put_item(stays[0], b"1"), put_item(b"k", b"1"), put_item(stays[1], b"1"), put_item(b"k", b"2")
+    )
+    assert [old, new, old, new] == [result.put.header.shard for result in results]
+    assert all(result.put.succeeded for result in results)
+    assert [1, 1, 2, 2] == [result.put.header.revision for result in results]
+    assert [PutMany, Put, Put] == [type(request.operation) for request in node.requests]
+    assert b"2" == caller.get(b"k").entry.value
+
+
+def _without(owned: bytes, slot: int) -> bytes:
+    return owned[:slot] + b"\0" + owned[slot + 1 :]
+
+
+def stamped(session: int, first: int, *keys: bytes) -> list[kv_pb2.Operation]:
+    """Puts under the numbers from `first` on, none of which is acknowledged."""
+    items = [put_item(key, b"v") for key in keys]
+    for number, item in enumerate(items, first):
+        item.put.stamp.CopyFrom(types_pb2.SessionStamp(session=session, sequence=number, first_unacked=1))
+    return items
+
+
+def opened(caller: Caller, key: bytes) -> int:
+    reply = caller.reply("OpenSession", kv_pb2.OpenSessionRequest(key=key))
+    assert isinstance(reply, kv_pb2.OpenSessionResponse)
+    return reply.session
+
+
+def test_puts_of_a_session_are_answered_as_if_sent_alone() -> None:
+    """One request for all, also when they are sent again; where some have answers of their own each is asked for by itself."""
+    caller = Caller(MemoryNode())
+    keys = [b"{a}%d" % number for number in range(6)]
+    session = opened(caller, keys[0])
+    (before,) = caller.batch(*stamped(session, 2, keys[1]))
+    assert not went_the_short_way(caller)
+    first = caller.batch(*stamped(session, 4, *keys[3:]))
+    assert went_the_short_way(caller)
+    asked = len(caller.node.requests)
+    repeated = caller.batch(*stamped(session, 4, *keys[3:]))
+    assert [each.put.header.revision for each in first] == [each.put.header.revision for each in repeated]
+    assert 1 == len(caller.node.requests) - asked
+    again = caller.batch(*stamped(session, 1, *keys))
+    assert all(result.put.succeeded for result in again)
+    revisions = [result.put.header.revision for result in again]
+    assert before.put.header.revision == revisions[1]
+    assert [result.put.header.revision for result in first] == revisions[3:]
+    assert len(keys) == len(set(revisions)) == max(revisions)
+
+
+def test_only_one_session_with_one_acknowledgement_goes_together() -> None:
+    """The log has one stamp for all: another session's put, or an acknowledgement of its own, would be lost."""
+    for change in ({"session": 7}, {"sequence": 9}, {"first_unacked": 2}):
+        caller = Caller(MemoryNode())
+        items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2", b"{a}3")
+        for field, number in change.items():
+            setattr(items[-1].put.stamp, field, number)
+        caller.batch(*items)
+        assert not went_the_short_way(caller), change
+
+
+def test_puts_of_a_session_find_their_leader_by_themselves() -> None:
+    """They go together on this node only; whoever leads by now hears of each, under its number."""
+    caller = Caller(MemoryNode())
+    keys = [b"{a}%d" % number for number in range(3)]
+    session = opened(caller, keys[0])
+    caller.node.fail = lambda request: NotLeader("gone") if request.here_only else None
+    results = caller.batch(*stamped(session, 1, *keys))
+    assert [1, 2, 3] == [result.put.header.revision for result in results]
+    assert 1 + len(keys) == sum(request.stamp is not None for request in caller.node.requests)
+
+
+def test_puts_to_several_shards_keep_their_ttl() -> None:
+    """Each shard's request carries it."""
+    caller = Caller(MemoryNode())
+    items = [put_item(b"k%d" % number, b"v") for number in range(10)]
+    for item in items:
+        item.put.ttl_ms = 60_000
+    caller.batch(*items)
+    assert went_the_short_way(caller)
+    assert len(caller.node.requests) > 1
+    assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
+
+
+def test_puts_that_are_sent_again_keep_their_ttl() -> None:
+    """Without it, a change of leader would make their keys live for ever."""
+    caller = Caller(MemoryNode())
+    items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2")
+    for item in items:
+        item.put.ttl_ms = 60_000
+    caller.node.fail = lambda request: NotLeader("gone") if request.here_only else None
+    caller.batch(*items)
+    assert went_the_short_way(caller)
+    assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
+
+
+def test_put_that_may_be_applied_is_not_called_refused() -> None:
+    """The window ends within the batch: some are applied, and asked for once more, each by itself. What refuses that says nothing of
+    the first time; a client that believed it would write again under another number."""
+    caller = Caller(MemoryNode())
+    keys = [b"{a}%d" % number for number in range(4)]
+    session = opened(caller, keys[0])
+    last = caller.node.limits.session_window
+    caller.node.fail = lambda request: None if isinstance(request.operation, PutMany) else DeadlineExpired("too late")
+    results = caller.batch(*stamped(session, last - 1, *keys))
+    assert {("OUTCOME_UNKNOWN", False)} == {(result.error.reason, result.error.definite) for result in results}
+
+
+def test_session_that_is_gone_refuses_all_puts_for_certain() -> None:
+    """The client opens another one, and sends them again."""
+    caller = Caller(MemoryNode())
+    results = caller.batch(*stamped(77, 1, b"{a}1", b"{a}2"))
+    assert {("SESSION_EXPIRED", True)} == {(result.error.reason, result.error.definite) for result in results}
+    assert 1 == len(caller.node.requests)

@@ -1,0 +1,244 @@
+"""TLS and mutual TLS on the client port."""
+
+import asyncio
+import contextlib
+import errno
+import socket
+import ssl
+from collections.abc import Sequence
+
+import grpc
+import pytest
+
+from raftcache.clock import SystemClock
+from raftcache.gateway import listener
+from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.grpc.server.handlers import Peer
+from raftcache.net import tls_server
+from raftcache.net.http2.frames import PREFACE, settings
+from raftcache.net.tls import ClientPortTls
+from raftcache.statemachine.operations import Access
+from raftcache.v1 import kv_pb2, kv_pb2_grpc
+from tests.framework.gateway.memory_node import MemoryNode
+from tests.framework.network.certificates import Authority
+from tests.gateway.grpc.server.conftest import Bench, serving
+
+
+class Witness:
+    """An authorizer that lets everybody pass and remembers who it was."""
+
+    def __init__(self) -> None:
+        self.identities: list[str] = []
+        self.metadata: dict[str, str | bytes] = {}
+        self.address = ""
+
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+        self.identities = list(peer.identities)
+        self.metadata = dict(peer.metadata)
+        self.address = peer.address
+
+
+async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[Bench, Witness]:
+    """A front, and who sees its callers."""
+    node, witness = MemoryNode(clock=SystemClock()), Witness()
+    gateway = Gateway(node, node, node.clock, node.limits, GatewaySettings(), witness)
+    return await serving(kind, tls=tls, node=node, gateway=gateway), witness
+
+
+async def get(channel: grpc.aio.Channel) -> None:
+    stub: kv_pb2_grpc.KvServiceAsyncStub = kv_pb2_grpc.KvServiceStub(channel)
+    await stub.Get(kv_pb2.GetRequest(key=b"k"), metadata=[("x-token", "t"), ("x-token-bin", b"\x00\xff")])
+
+
+async def test_the_peer_is_known_by_address_and_metadata(kind: str) -> None:
+    """Without TLS a caller has an address and metadata, and no identity."""
+    bench, witness = await witnessed(kind, None)
+    await get(bench.channel)
+    await bench.stop()
+    assert [] == witness.identities
+    assert "127.0.0.1" in witness.address
+    assert ("t", b"\x00\xff") == (witness.metadata["x-token"], witness.metadata["x-token-bin"])
+
+
+async def test_tls_needs_no_client_certificate(kind: str) -> None:
+    """With a certificate of its own and no client authority, the port speaks TLS to anybody who trusts it, and nothing else."""
+    authority = Authority()
+    server = authority.issue("node.test")
+    bench = await serving(kind, tls=ClientPortTls(server.chain, server.key))
+    address = f"127.0.0.1:{bench.port}"
+    async with grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(authority.chain)) as channel:
+        await get(channel)
+    async with grpc.aio.insecure_channel(address) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await get(channel)
+        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    await bench.stop(0)
+
+
+async def test_mutual_tls_names_the_client_and_refuses_strangers(kind: str) -> None:
+    """With a client authority, callers show a certificate of it and are known by its names; others get no connection."""
+    authority = Authority()
+    server, client, stranger = (
+        authority.issue("node.test"),
+        authority.issue("client.test"),
+        Authority().issue("client.test"),
+    )
+    bench, witness = await witnessed(kind, ClientPortTls(server.chain, server.key, authority.chain))
+    address = f"127.0.0.1:{bench.port}"
+    credentials = grpc.ssl_channel_credentials(authority.chain, client.key, client.chain)
+    async with grpc.aio.secure_channel(address, credentials) as channel:
+        await get(channel)
+    assert "client.test" in witness.identities
+    for credentials in (
+        grpc.ssl_channel_credentials(authority.chain),
+        grpc.ssl_channel_credentials(authority.chain, stranger.key, stranger.chain),
+    ):
+        async with grpc.aio.secure_channel(address, credentials) as channel:
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await get(channel)
+            assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    await bench.stop(0)
+
+
+async def shown(port: int) -> bytes:
+    """The certificate that a new connection sees."""
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    writer.transport.abort()
+    return certificate
+
+
+@pytest.mark.slow
+async def test_new_connections_see_renewed_certificates(kind: str) -> None:
+    """Those that are up go on."""
+    authority = Authority()
+    old, new = authority.issue("node.test"), authority.issue("node.test")
+    bench = await serving(kind, tls=ClientPortTls(old.chain, old.key))
+    credentials = grpc.ssl_channel_credentials(authority.chain)
+    async with grpc.aio.secure_channel(f"127.0.0.1:{bench.port}", credentials) as channel:
+        await get(channel)
+        assert ssl.PEM_cert_to_DER_cert(old.chain.decode()) == await shown(bench.port)
+        bench.front.reload_tls(ClientPortTls(new.chain, new.key))
+        assert ssl.PEM_cert_to_DER_cert(new.chain.decode()) == await shown(bench.port)
+        await get(channel)
+    await bench.stop(0)
+
+
+async def test_a_refusal_is_told_to_both_sides() -> None:
+    """The node says whose certificate it refused and why, the client reads why in a TLS alert."""
+    authority, refused = Authority(), asyncio.Queue[tuple[str, str, str]]()
+    server, stranger = authority.issue("node.test"), Authority().issue("stranger.test")
+    bench = Bench()
+    bench.clients.on_refused = lambda *what: refused.put_nowait(what)
+    await bench.start(ClientPortTls(server.chain, server.key, authority.chain))
+    credentials = grpc.ssl_channel_credentials(authority.chain, stranger.key, stranger.chain)
+    async with grpc.aio.secure_channel(f"127.0.0.1:{bench.port}", credentials) as channel:
+        with pytest.raises(grpc.aio.AioRpcError):
+            await get(channel)
+    address, certificate, reason = await refused.get()
+    assert address.startswith("127.0.0.1:")
+    assert "CN=stranger.test, valid until" in certificate
+    assert "unable to get local issuer certificate" == reason
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=authority.chain.decode())
+    reader, writer = await asyncio.open_connection("127.0.0.1", bench.port, ssl=context)
+    writer.write(PREFACE + settings({}))
+    with pytest.raises(ssl.SSLError, match="certificate required"):
+        await reader.read()
+    writer.close()
+    while "none" != certificate:
+        _, certificate, reason = await refused.get()
+    assert "peer did not return a certificate" == reason
+    await bench.stop(0)
+
+
+STALLED_HANDSHAKE = b"\x16\x03\x01\x00\x01\x01"
+"""A whole TLS record with the first byte of a ClientHello."""
+
+
+@pytest.mark.interpreted
+async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beyond the limit connections wait, and come in when one of the silent ones is gone."""
+    monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", 2)
+    server = Authority().issue("node.test")
+    bench = await serving(tls=ClientPortTls(server.chain, server.key))
+    silent = [await asyncio.open_connection("127.0.0.1", bench.port) for _ in range(2)]
+    for _, writer in silent:
+        writer.write(STALLED_HANDSHAKE)
+    async with asyncio.TaskGroup() as tasks:
+        waiting = tasks.create_task(shown(bench.port))
+        while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a set tells nobody
+            await asyncio.sleep(0)
+        assert 2 == len(bench.front._server._handshakes)  # type: ignore[attr-defined]
+        silent[0][1].close()
+        assert await waiting
+    silent[1][1].close()
+    await bench.stop(0)
+
+
+@pytest.mark.interpreted
+async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or a few connections that stall in their handshakes would keep all clients waiting, for as long as somebody renews them."""
+    monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", 2)
+    monkeypatch.setattr(listener, "TLS_HANDSHAKE_SECONDS", 600)
+    monkeypatch.setattr(tls_server, "CROWDED_SECONDS", 0.1)
+    server = Authority().issue("node.test")
+    bench = await serving(tls=ClientPortTls(server.chain, server.key))
+    silent = [await asyncio.open_connection("127.0.0.1", bench.port) for _ in range(2)]
+    for _, writer in silent:
+        writer.write(STALLED_HANDSHAKE)
+    async with asyncio.timeout(60):
+        while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a dictionary tells nobody
+            await asyncio.sleep(0)
+        assert await shown(bench.port)
+    for _, writer in silent:
+        writer.close()
+    await bench.stop(0)
+
+
+async def test_port_that_could_not_accept_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process has no file left for a moment; the port is not deaf from then on."""
+    accept, refusals = socket.socket.accept, [OSError(errno.EMFILE, "too many open files")]
+
+    def accept_later(listening: socket.socket) -> tuple[socket.socket, object]:
+        if refusals:
+            raise refusals.pop()
+        return accept(listening)
+
+    monkeypatch.setattr(tls_server, "ACCEPT_RETRY_SECONDS", 0.01)
+    server = Authority().issue("node.test")
+    bench = await serving(tls=ClientPortTls(server.chain, server.key))
+    monkeypatch.setattr(socket.socket, "accept", accept_later)
+    async with asyncio.timeout(60):
+        assert await shown(bench.port)
+    assert not refusals
+    await bench.stop(0)
+
+
+@pytest.mark.parametrize(
+    ("protocols", "version"),
+    [(["http/1.1"], ssl.TLSVersion.TLSv1_3), ([], ssl.TLSVersion.TLSv1_3), (["h2"], ssl.TLSVersion.TLSv1_2)],
+    ids=["another protocol", "no ALPN", "TLS 1.2"],
+)
+async def test_tls_is_1_3_with_h2_agreed(protocols: list[str], version: ssl.TLSVersion) -> None:
+    """RFC 9113 §3.2, §3.3, §9.2: who does not agree to h2, or speaks an older TLS, is hung up on before any frame."""
+    authority = Authority()
+    server = authority.issue("node.test")
+    bench = await serving(tls=ClientPortTls(server.chain, server.key))
+    context = ssl.create_default_context(cadata=authority.chain.decode())
+    context.maximum_version = version
+    context.check_hostname = False
+    if protocols:
+        context.set_alpn_protocols(protocols)
+    received = b""
+    with contextlib.suppress(OSError):  # refused in the handshake, or cut off behind it
+        reader, writer = await asyncio.open_connection("127.0.0.1", bench.port, ssl=context)
+        writer.write(PREFACE + settings({}))
+        received = await reader.read()
+        writer.close()
+    assert b"" == received
+    await bench.stop(0)

@@ -1,0 +1,54 @@
+"""The application's current span reaches the node: from both Python clients, by both transports, through both fronts."""
+
+import asyncio
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+from opentelemetry import trace
+
+from raftcache import ops
+from raftcache.client import AsyncClient, Client
+from raftcache.client.model.options import TRANSPORTS, Transport
+from raftcache.clock import SystemClock
+from tests.framework.gateway.memory_node import MemoryNode
+from tests.gateway.grpc.server.conftest import serving
+
+CONTEXT = trace.SpanContext(0xABC, 0xDEF, is_remote=False, trace_flags=trace.TraceFlags(trace.TraceFlags.SAMPLED))
+TRACEPARENT = "00-00000000000000000000000000000abc-0000000000000def-01"
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> None:
+    """Single calls and batches do so while a span is current, and the next call without a span carries none."""
+    node = MemoryNode(clock=SystemClock(), shards=1)
+    bench = await serving(kind, node=node, gateway=replace(node.gateway(), tracing=True))
+    endpoint, span = f"127.0.0.1:{bench.port}", trace.NonRecordingSpan(CONTEXT)
+
+    def blocking() -> None:
+        with Client(endpoint, timeout=60, sessions=False, routing="gateway", transport=transport) as client:
+            with trace.use_span(span):
+                client.put("k", b"v")
+                client.batch([ops.get("k")])
+            client.get("k")
+
+    try:
+        await asyncio.to_thread(blocking)
+        async with AsyncClient(endpoint, timeout=60, sessions=False, routing="gateway", transport=transport) as client:
+            with trace.use_span(span):
+                await client.put("k", b"v")
+                await client.batch([ops.get("k")])
+            await client.get("k")
+    finally:
+        await bench.stop()
+    assert [TRACEPARENT, TRACEPARENT, ""] * 2 == [request.traceparent for request in node.requests]
+
+
+def test_the_client_does_not_import_opentelemetry() -> None:
+    """An application that does not trace needs no such package."""
+    program = (
+        "import sys; from raftcache.client.flows.trace_context import current_traceparent; "
+        "print([current_traceparent(), 'opentelemetry' in sys.modules])"
+    )
+    assert "['', False]\n" == subprocess.check_output([sys.executable, "-c", program], text=True)

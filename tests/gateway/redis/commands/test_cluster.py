@@ -1,0 +1,74 @@
+"""The cluster port. Node i advertises the port 7000 + i."""
+
+from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT
+from raftcache.ids import ShardId
+from tests.framework.gateway.redis_servers import Fronts, Wire
+from tests.framework.nodes.cluster import Node
+
+
+def opened(fronts: Fronts, *nodes: Node) -> list[Wire]:
+    """Opens their ports, and connects to each."""
+    chosen = [fronts.fronts[node] for node in nodes]
+    for number, front in enumerate(chosen):
+        front.topology.advertise(f"host:{7000 + number}")
+    wires = [Wire(fronts, each.connect_cluster(ClientPort(each.clients, each.connect_cluster))) for each in chosen]
+    for wire in wires:
+        assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
+    return wires
+
+
+def ports(wire: Wire) -> list[list[int]]:
+    """For each range of slots, the master's first."""
+    return [[node[1] for node in row[2:]] for row in wire.call("CLUSTER SLOTS")]
+
+
+def test_clients_are_sent_to_the_leader() -> None:
+    """After READONLY a follower serves reads."""
+    fronts = Fronts()
+    fronts.nodes.make_leader(fronts.nodes[1])
+    leader, follower, _ = opened(fronts, *fronts.nodes)
+    moved = "MOVED 15495 host:7000"
+    assert [b"OK", CROSSSLOT] == leader.pipeline("SET a 1", "MGET a b")
+    assert CROSSSLOT == leader.pipeline("MULTI", "GET a", "GET b", "EXEC")[-1]
+    assert [moved, b"OK", moved] == follower.pipeline("GET a", "READONLY", "SET a 2")
+    fronts.until(lambda: follower.call("GET a") == b"1")
+    assert [b"OK", moved] == follower.pipeline("READWRITE", "GET a")
+    assert 2 == follower.call("CLUSTER NODES").count(b"slave " + leader.call("CLUSTER MYID"))
+    assert "ERR This instance has cluster support disabled" == fronts.connect().call("CLUSTER SLOTS")
+
+
+def test_a_master_is_nobodys_replica() -> None:
+    """Clients would leave it out when they ask all masters."""
+    fronts = Fronts(shards=3)
+    for number, node in enumerate(fronts.nodes):
+        fronts.nodes.make_leader(node, ShardId(number + 1))
+    assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(fronts, *fronts.nodes)]
+
+
+def test_nobody_is_sent_to_a_leader_that_is_cut_off() -> None:
+    """The others serve its slots, and it sends its own clients away."""
+    fronts = Fronts()
+    fronts.nodes.make_leader(fronts.nodes[1])
+    old, wire, _ = opened(fronts, *fronts.nodes)
+    fronts.nodes.isolate(fronts.nodes[1])
+    assert b"OK" == wire.call("SET a 1")
+    assert [[7001, 7002]] == [sorted(row) for row in ports(wire)]
+    fronts.until(fronts.fronts[fronts.nodes[1]].topology.is_cut_off)
+    assert ["CLUSTERDOWN The cluster is down"] * 2 == old.pipeline("CLUSTER SLOTS", "GET a")
+
+
+def test_a_node_stands_in_for_a_leader_without_the_port() -> None:
+    """As while the port is opened node by node."""
+    fronts = Fronts()
+    (wire,) = opened(fronts, next(node for node in fronts.nodes if not node.leads()))
+    assert [[7000]] == ports(wire)
+    assert [b"OK", [b"a"], 1] == wire.pipeline("SET a 1", "KEYS *", "CLUSTER COUNTKEYSINSLOT 15495")
+    assert [[b"a"], []] == wire.pipeline("CLUSTER GETKEYSINSLOT 15495 9", "CLUSTER GETKEYSINSLOT 15494 9")
+
+
+def test_each_key_is_counted_by_one_node() -> None:
+    """Clients add the nodes up."""
+    fronts = Fronts()
+    fronts.connect().call("SET a 1")
+    assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(fronts, *fronts.nodes))

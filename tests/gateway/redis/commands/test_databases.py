@@ -1,0 +1,129 @@
+"""Databases, flushes and scans."""
+
+import pytest
+
+from raftcache.gateway.redis.server import RedisSettings
+from raftcache.ids import ShardId
+from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.statemachine.indexes import slot_index
+from raftcache.statemachine.tables.keys import KeyTable
+from tests.framework.gateway.redis_servers import Fronts, Wire
+
+
+def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
+    keys = sorted(f"{prefix}{number}".encode() for number in range(count))
+    assert b"OK" == wire.call([b"MSET", *[word for key in keys for word in (key, b"v")]])
+    return keys
+
+
+def tables(fronts: Fronts) -> list[KeyTable]:
+    replicas = [each for node in fronts.nodes for each in node.host.engine.replicas.values()]
+    return [each.machine.table for each in replicas if each.shard]
+
+
+def test_databases_are_apart_and_a_flush_frees_their_space() -> None:
+    """Nothing is left of the old numbers."""
+    fronts = Fronts(shards=2)
+    wire = fronts.connect()
+    fill(wire, 20)
+    assert [0, None] == wire.pipeline("SELECT 3", "DBSIZE", "RANDOMKEY")[1:]
+    assert b"a" == wire.pipeline("SET a 1 EX 900", "RANDOMKEY")[1]
+    assert [b"db0:keys=20,expires=0,avg_ttl=0", b"db3:keys=1,expires=1,avg_ttl=0"] == wire.call(
+        "INFO keyspace"
+    ).split()[2:]
+    assert [b"OK", 0, b"OK", 20, b"OK", 0] == wire.pipeline(
+        "FLUSHDB", "DBSIZE", "SELECT 0", "DBSIZE", "FLUSHALL", "DBSIZE"
+    )
+    fronts.until(lambda: not any(table.usage for table in tables(fronts)))
+
+
+def test_a_database_evicts_also_after_a_flush() -> None:
+    """No write is refused."""
+    fronts = Fronts(settings=RedisSettings(database_bytes_max=10_000))
+    wire = fronts.connect()
+    wire.call("FLUSHDB")
+    assert [b"OK"] * 30 == [wire.call(f"SET {number} {'v' * 1000}") for number in range(30)]
+    fronts.until(lambda: 0 < wire.call("DBSIZE") < 10)
+
+
+@pytest.mark.parametrize(
+    ("command", "reply"), [("GET k1", None), ("STRLEN k1", 0), ("MSET a 1 b 1", b"OK"), ("KEYS *", [])]
+)
+def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply: object) -> None:
+    """It was cut off, and still has the old number."""
+    fronts = Fronts(4)
+    late = next(node for node in fronts.nodes if 0 not in node.host.engine.replicas)
+    wire = fronts.connect(next(node for node in fronts.nodes if node is not late))
+    fill(wire, 5)
+    fronts.nodes.isolate(late)
+    assert b"OK" == wire.call("FLUSHDB")
+    assert fronts.fronts[late].databases.existing() != wire.connection.client.front.databases.existing()
+    fronts.nodes.heal()
+    assert reply == fronts.connect(late).call(command)
+    assert (2 if reply == b"OK" else 0) == wire.call("DBSIZE")
+
+
+def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
+    """The directory alone does not make it OK."""
+    fronts = Fronts(shards=3, settings=RedisSettings())
+    assert len({fronts.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
+    fronts.nodes.lose_answers = lambda call: call.kind == KIND_NAMESPACES
+    assert fronts.connect().call("FLUSHDB").startswith("UNCERTAIN")
+
+
+def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
+    """The refused flush does not happen later."""
+    fronts = Fronts(settings=RedisSettings())
+    node = fronts.nodes.lead()
+    wire = fronts.connect(node)
+    fill(wire, 1)
+    fronts.nodes.isolate(node)
+    assert b"loading:0" in wire.call("INFO")
+    assert wire.call("FLUSHDB").startswith("TRYAGAIN")
+    fronts.nodes.heal()
+    for _ in range(30):
+        fronts.tick()
+    assert 1 == wire.call("DBSIZE")
+
+
+@pytest.mark.slow
+def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
+    """Each key that stays comes exactly once. A shard has more keys than one read collects."""
+    fronts = Fronts(shards=2)
+    leader = fronts.nodes.lead()
+    wires = [fronts.connect(node) for node in fronts.nodes if node is not leader]
+    keys = fill(wires[0], 2200) + fill(wires[0], 200, "k{tag}")
+    assert sorted(keys) == sorted(wires[0].call("KEYS k*"))
+    cursor, found = b"0", []
+    for turn in range(100):
+        wire = wires[turn % 2]
+        cursor, page = wire.call([b"SCAN", cursor, b"MATCH", b"k*", b"COUNT", b"90"])
+        found += page
+        assert int(cursor) < 2**53
+        if cursor == b"0":
+            break
+        wire.pipeline(f"SET other{turn} v", f"DEL other{turn - 1}", [b"DEL", page[0]])
+        if turn == 1:
+            leader.crash()
+    assert sorted(keys) == sorted(found)
+    assert [0, 0] == [wire.connection.client.held_bytes for wire in wires]
+
+
+def test_a_costly_pattern_gets_small_pages() -> None:
+    """A full page of long keys would take it most of a second."""
+    wire = Fronts().connect()
+    fill(wire, 300)
+    assert [b"0", []] == wire.call("SCAN 0 COUNT 1000 MATCH *x*")
+    assert b"0" != wire.call(f"SCAN 0 COUNT 1000 MATCH *{'[ab]' * 250}*")[0]
+
+
+def test_the_order_of_slots_follows_writes_and_is_freed() -> None:
+    """Only scans pay for it."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    assert [b"0", [b"b"]] == wire.pipeline("SET a 1", "SCAN 0", "SET b 1", "DEL a", "SCAN 0")[-1]
+    (table,) = [table for table in tables(fronts) if table.slot_orders]
+    for _ in range(slot_index.IDLE_TICKS_MAX):
+        table.forget_unused()
+    fronts.tick()
+    assert {} == table.slot_orders

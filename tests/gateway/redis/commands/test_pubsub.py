@@ -1,0 +1,135 @@
+"""Messages and keyspace events between the clients of different nodes."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.errors import Compacted
+from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
+from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
+
+
+def rest(subscriber: Wire) -> list[object]:
+    """Channel and text of the messages that it has got so far."""
+    subscriber.fronts.nodes.run()
+    subscriber.send("PING")
+    return [message[-2:] for message in iter(lambda: subscriber.replies(1)[0], [b"pong", b""])]
+
+
+def test_messages_reach_all_nodes_and_are_counted() -> None:
+    """Shard channels are apart from the others, and a closed connection counts no longer."""
+    fronts = Fronts()
+    first, second, publisher = (fronts.connect(node) for node in fronts.nodes)
+    first.pipeline("SUBSCRIBE news", "PSUBSCRIBE n*")
+    second.pipeline("SSUBSCRIBE news", "PSUBSCRIBE n*")
+    assert [3, 1, 0] == publisher.pipeline("PUBLISH news 1", "SPUBLISH news 2", "PUBLISH other 3")
+    assert [[b"news", b"1"], [b"news", b"1"]] == rest(first)
+    assert [[b"news", b"1"], [b"news", b"2"]] == rest(second)
+    assert [[b"news"], [b"news", 1], 1] == publisher.pipeline("PUBSUB CHANNELS", "PUBSUB NUMSUB news", "PUBSUB NUMPAT")
+    first.close()
+    fronts.nodes.run()
+    assert [1, []] == publisher.pipeline("PUBLISH news 4", "PUBSUB CHANNELS")
+
+
+def test_a_silent_node_delays_one_message() -> None:
+    """When it answers again, its subscribers count again."""
+    fronts = Fronts()
+    here, silent = fronts.nodes[3], fronts.nodes[1]
+    publisher = fronts.connect(here)
+    fronts.connect(silent).call("SUBSCRIBE c")
+    fronts.nodes.lose_answers = lambda call: call.target == silent.node
+    publisher.call("PUBLISH c 1")
+    before_ns = here.clock.monotonic_ns()
+    assert (0, before_ns) == (publisher.call("PUBLISH c 2"), here.clock.monotonic_ns())
+    fronts.nodes.lose_answers = lambda call: False
+    publisher.call("PUBLISH c 3")
+    assert 1 == publisher.call("PUBLISH c 4")
+    assert set() == fronts.fronts[here].channels._messages._silent
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [["MULTI", "PUBLISH c m", "INCR n", "EXEC"], ["EVAL redis.call('publish','c','m');redis.call('incr',KEYS[1]) 1 n"]],
+)
+def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> None:
+    """Its leader dies before it answers, so it runs again."""
+    fronts = Fronts()
+    wire, subscriber, leader = fronts.connect(), fronts.connect(), fronts.nodes.lead()
+    subscriber.call("SUBSCRIBE c")
+    wire.call("GETSET n 1")  # Opens the session of transactions.
+    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    wire.send(*commands)
+    assert [] == rest(subscriber)
+    leader.crash()
+    wire.replies(len(commands))
+    assert ([[b"c", b"m"]], b"2") == (rest(subscriber), wire.call("GET n"))
+
+
+def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
+    """The others go on. Subscriptions are no backlog."""
+    fronts = Fronts()
+    slow, quick, publisher = (fronts.connect() for _ in range(3))
+    slow.pipeline("SUBSCRIBE c", *[f"SUBSCRIBE {number}" for number in range(30)])
+    quick.call("SUBSCRIBE c")
+    slow.get_write_buffer_size = lambda: BACKLOG_BYTES_MAX - 10_000 + len(slow.received)
+    assert [2, 2, 1] == [publisher.call("PUBLISH c " + "x" * 6_000) for _ in range(3)]
+    assert (True, 3) == (slow.closed, len(rest(quick)))
+
+
+def test_keyspace_events_name_database_and_cause() -> None:
+    """Also of a database that is created or flushed later. The watcher ends with the last subscription."""
+    fronts = Fronts()
+    subscriber, wire = fronts.connect(fronts.nodes[1]), fronts.connect(fronts.nodes[2])
+    subscriber.call("PSUBSCRIBE __key*")
+    wire.call("SET k v")
+    assert [[b"__keyspace@0__:k", b"set"], [b"__keyevent@0__:set", b"k"]] == [m[2:] for m in subscriber.replies(2)]
+    wire.pipeline("CONFIG SET notify-keyspace-events Egx", "SELECT 3", "SET a v", "DEL a")
+    assert [b"__keyevent@3__:del", b"a"] == subscriber.replies(1)[0][2:]
+    wire.pipeline("SET flushed v", "FLUSHDB", "SET b v PX 300")
+    assert [b"__keyevent@3__:expired", b"b"] == subscriber.replies(1)[0][2:]
+    subscriber.call("RESET")
+    fronts.until(lambda: not fronts.nodes[1].engine.watches.watchers)
+
+
+def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
+    """The subscriber's node leads, and is cut off while keys are written, in a database that it does not know."""
+    fronts = Fronts()
+    node = fronts.nodes.lead()
+    subscriber, wire, watches = fronts.connect(node), fronts.connect(), node.engine.watches
+    subscriber.call("PSUBSCRIBE __keyevent@*")
+    (watcher,) = watches.watchers
+    wire.call("SET a v")
+    fronts.nodes.isolate(node)
+    wire.pipeline("SET b v", "SELECT 1", "SET c v")
+    fronts.until(lambda: watcher.over)
+    fronts.nodes.heal()
+    wire.call("SET d v")
+    assert [b"a", b"b", b"c", b"d"] == [message[-1] for message in subscriber.replies(4)]
+    watches.end(next(iter(watches.watchers)), Compacted("the history is gone"))
+    fronts.until(lambda: subscriber.closed)
+
+
+@pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
+def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
+    """A long one uses up the time budget."""
+    fronts = Fronts(settings=replace(PATIENT, turn_ns=0))
+    node = fronts.nodes[1]
+    wire = fronts.connect(node)
+    fronts.connect(node).call("PSUBSCRIBE __key*")
+    wire.send(*commands)
+    while not wire.connection.client.subscriptions:
+        assert node.scheduler.step()
+    assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
+    assert [1, 2] == [reply[2] for reply in wire.replies(2)]
+    assert 2 == wire.connection.client.front.channels.keyspace_subscriptions
+
+
+def test_a_star_gets_no_keyspace_events() -> None:
+    """It was not authorized to learn the keys."""
+    fronts = Fronts()
+    star, subscriber = fronts.connect(), fronts.connect()
+    star.call("PSUBSCRIBE *")
+    subscriber.call("PSUBSCRIBE __key*")
+    fronts.connect().call("SET k v")
+    subscriber.replies(2)
+    assert [] == rest(star)

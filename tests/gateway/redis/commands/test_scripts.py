@@ -1,0 +1,117 @@
+"""Scripts as clients use them."""
+
+import hashlib
+import socket
+
+import pytest
+
+from tests.framework.gateway.redis_servers import Fronts, packed
+from tests.gateway.redis.test_like_redis import redis  # noqa: F401 - a fixture
+
+SCRIPTS = r"""
+return {1, 3.99, -3.99, 2^53, 'a\0b', true, false, {}, {{KEYS, ARGV}}, type, nil, 2}
+return {{ok='a\r\nb'}, {err='MY own'}, {err='x'}, {ok=1}, {double=1.5}, {map={a=1}}, {set={a=1}}, {big_number='12'}}
+return {verbatim_string={format='txt', string='hi'}}
+redis.setresp(3) return {true, false, type(redis.call('get', KEYS[1]))}
+return {redis.call('get', KEYS[1]) == false, redis.call('set', KEYS[1], 0.1), redis.call('mget', KEYS[1], '{k}2')}
+redis.call('set', KEYS[1], 'stays') redis.call('incr', KEYS[1])
+return redis.call('incr', KEYS[1])
+return {redis.pcall('incr', KEYS[1]), redis.call('get', KEYS[1]), pcall(redis.call, 'incr', KEYS[1])}
+return {redis.pcall(), redis.pcall('no'), redis.pcall('get'), redis.pcall('get', {}), redis.pcall('watch', 'k')}
+return {redis.pcall('eval', '', 0), redis.pcall('multi'), redis.call('ping'), #redis.call('time')}
+return {redis.error_reply('x'), redis.error_reply('-MY x'), redis.error_reply(1), redis.status_reply('fine')}
+return {redis.sha1hex(''), redis.sha1hex(1), redis.replicate_commands(), redis.log(redis.LOG_DEBUG, 'x')}
+redis.setresp(4)
+error('mine')
+error({err='MY own'})
+return nil + 1
+return (
+return unknown
+a = 1
+redis.call = 1
+return {unpack({1, 2, 3}, 2)}
+return loadstring('return ARGV[1]')()
+return coroutine.wrap(function() coroutine.yield(('a'):rep(3)) end)()
+return cjson.encode({1, 0.1, 1e20, 'a/"\n\0\127\200', {}, {a={true, cjson.null}}, {[3]=1}, {[0]=1}})
+return cjson.decode(' [1, -2e3, "\\u00e9\\u20ac\\ud83d\\ude00\\n", [], [true, false, null], {"ok" : "b"}] ')
+local r = {} for i, s in ipairs{'', '[1,]', '{"a"}', '"a', '1 2', '"\\ud800"'} do r[i] = pcall(cjson.decode, s) end return r
+return cmsgpack.pack(1, -1, -33, -129, 200, 70000, 2^40, -2^40, 0.5, 0.1, 1e300, 1e-310, 1/0, ('x'):rep(300), {1, {a=false}}, {}, nil)
+return cjson.encode{cmsgpack.unpack(cmsgpack.pack(-1, -129, 2^40, -0.5, 0.1, {a={('x'):rep(40):byte(1, 40)}}, ('x'):rep(40)))}
+return {bit.band(-1, 77, 12), bit.bor(1, 2^31), bit.bxor(5, -3), bit.bnot(7), bit.lshift(-3, 31), bit.rshift(-8, 1)}
+return {bit.arshift(-8, 33), bit.rol(2^31 + 1, 4), bit.ror(5, 0), bit.bswap(0x12345678), bit.tohex(-2, -4), bit.tobit(2^32 + 1.7)}
+""".splitlines()
+COUNT = "return redis.call('incr', KEYS[1])"
+
+
+def script(source: str, *keys: str, command: str = "EVAL") -> list[bytes]:
+    return [word.encode("latin-1") for word in (command, source, str(len(keys)), *keys, "argument")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:  # noqa: F811 - the fixture
+    """Conversions, libraries, the cache and the texts of errors, byte by byte."""
+    wire, name = Fronts().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
+    load, count = [b"SCRIPT", b"LOAD", COUNT.encode()], f"EVALSHA {name} 1 n"
+    pipelines = [
+        [f"HELLO {protocol}"],
+        *([script(source, "k")] for source in SCRIPTS),
+        [count, "SCRIPT FLUSH", count, load, f"SCRIPT EXISTS {name} x", count, f"evalsha_ro {name.upper()} 1 n"],
+        ["SCRIPT FLUSH async", "MULTI", count, load, count, script("error('x')"), "GET n", "EXEC"],
+        ["SCRIPT LOAD (", "SCRIPT FLUSH x", "SCRIPT KILL", "EVAL x -1", "EVAL x 1", "EVAL x y"],
+        [
+            script(f"#!{line}\nredis.call('del', 'k')", "k")
+            for line in ("lua", "lua flags=no-writes", "x", "lua flags=x")
+        ],
+    ]
+    wire.write, differing = wire.received.extend, []
+    for commands in pipelines:
+        redis.sendall(packed(*commands, "ECHO end"))
+        expected = b""
+        while not expected.endswith(b"end\r\n"):
+            expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
+        wire.received.clear()
+        wire.send(*commands, "ECHO end")
+        wire.fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        if expected != wire.received and commands is not pipelines[0]:
+            differing.append((expected, bytes(wire.received)))
+    assert [] == differing
+
+
+def test_scripts_count_once_when_their_leader_dies() -> None:
+    """It dies when it has applied the first of them; the next leader never saw the text."""
+    fronts = Fronts()
+    wire, leader = fronts.connect(), next(node for node in fronts.nodes if node.leads())
+    name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
+    handlers, unsent = leader.host.relay.handlers, []
+    on_job = handlers[b"redis.job"]
+    handlers[b"redis.job"] = lambda message, _: on_job(message, unsent.append)
+    wire.send(*[f"EVALSHA {name} 1 n"] * 20)
+    fronts.until(lambda: any(isinstance(answer, bytes) for answer in unsent))
+    leader.crash()
+    assert list(range(1, 21)) == wire.replies(20)
+
+
+def test_undeclared_keys_must_share_the_slot() -> None:
+    """The run that found one unread leaves nothing behind, even if it catches the error."""
+    wire = Fronts().connect()
+    wire.call("SET {k}2 v")
+    source = "return {redis.call('incr', 'k'), pcall(redis.call, 'get', '{k}2')}"
+    assert [1, 1, b"v"] == wire.call(script(source, "k"))
+    assert wire.call(script(source)).startswith("CROSSSLOT The script uses 'k'")
+    assert wire.call(script(source, "a", "b")).startswith("CROSSSLOT Keys")
+
+
+def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
+    """After NOSCRIPT redis-py loads it and tries once more, on whichever connection of its pool."""
+    fronts = Fronts()
+    first, second, third = (fronts.connect(node) for node in fronts.nodes)
+    name = first.call("SCRIPT LOAD return(7)").decode()
+    assert 7 == second.call(f"EVALSHA {name} 0")
+    third.call("SCRIPT FLUSH")
+    assert [0] == second.call(f"SCRIPT EXISTS {name}")
+
+
+def test_help_names_the_subcommands() -> None:
+    """The error for an unknown one sends people there."""
+    assert "EXISTS, FLUSH, KILL, LOAD" in Fronts().connect().call("SCRIPT HELP")

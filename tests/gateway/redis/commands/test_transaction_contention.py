@@ -1,0 +1,94 @@
+"""Transactions against plain writes that never pause."""
+
+import pytest
+
+from raftcache.gateway.redis.execution import executor
+from raftcache.shard.request import Hold, OneReply, Request
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Append, Commit, KeyOperation, Put, Touch
+from tests.framework.gateway.redis_servers import Fronts, Wire
+
+WRITES_MAX = 100
+PAIR = (b"{t}a", b"{t}b")
+
+
+def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> None:
+    """Answers each reply with the next command, until `other` has the replies of its EXEC."""
+
+    def again(_: bytes) -> None:
+        if b"*" not in other.received and len(sent) < WRITES_MAX:
+            sent.append(command)
+            writer.send(command)
+
+    writer.write = again
+    again(b"")
+
+
+def race(command: str) -> tuple[int, object]:
+    """The plain writes until a transaction got through, and the key's value."""
+    fronts, sent = Fronts(), []
+    wire = fronts.connect()
+    wire.call("SET n 0")
+    for node in [*fronts.nodes] * 2:
+        keep_writing(fronts.connect(node), command, wire, sent)
+    assert 2 == len(wire.pipeline("MULTI", "GET n", "INCRBY n 1000", "EXEC")[-1])
+    return len(sent), wire.call("GET n")
+
+
+@pytest.mark.parametrize("command", ["INCR n", "SET n 5"])
+def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
+    """The writes that waited for it are not lost."""
+    count, value = race(command)
+    assert count < WRITES_MAX
+    assert (b"%d" % (1000 + count) if command == "INCR n" else b"5") == value
+
+
+@pytest.mark.interpreted
+def test_without_holds_it_starves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The canary: the race is one that a transaction loses."""
+    monkeypatch.setattr(executor, "HOLD_NS", 0)
+    assert WRITES_MAX == race("INCR n")[0]
+
+
+def test_a_hold_that_nobody_ends_runs_out() -> None:
+    """Until then it stops writes to its slot, but no read, and no write that comes before them."""
+    fronts = Fronts()
+    wire, leader, slot = fronts.connect(), next(node for node in fronts.nodes if node.leads()), slot_of(b"n")
+    wire.call("SET n 0")
+    ends_ns = leader.clock.monotonic_ns() + executor.HOLD_NS
+    request = Request(None, Commit(slot, [], []), slot, ends_ns, here_only=True, hold=Hold({b"n"}, ends_ns))
+    leader.host.submit([request], OneReply(lambda _: None))
+    assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
+    assert leader.clock.monotonic_ns() < ends_ns
+    assert 1 == wire.call("INCR n")
+    assert leader.clock.monotonic_ns() >= ends_ns
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("read", [b"GET", b"TTL"])
+def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: bytes) -> None:
+    """A read-only EXEC reads over several turns, while a costly log entry changes its first and its last key together."""
+    fronts = Fronts(1)
+    node = fronts.nodes.lead()
+    wire, large = fronts.connect(node), [b"{t}%d" % number for number in range(25)]
+    namespace = fronts.fronts[node].gateway.routes.namespace(wire.connection.client.namespace)
+    wire.pipeline(*[[b"SET", key, b"old"] for key in PAIR])
+    for key in large:
+        wire.call([b"SET", key, bytes(1_000_000)])
+    wire.send("MULTI", [read, PAIR[0]], *[[b"STRLEN", key] for key in large], [read, PAIR[1]], "EXEC")
+    while not node.replica().reads:
+        assert node.scheduler.step()
+    # Another TTL takes no revision.
+    changes: list[KeyOperation] = [
+        Put(key, b"new", namespace=namespace) if read == b"GET" else Touch(key, 10**6, namespace=namespace)
+        for key in PAIR
+    ]
+    commit = Request(None, Commit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
+    node.host.submit([commit], OneReply(lambda _: None))
+    for _ in range(50):
+        fronts.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
+    while node.scheduler.step():
+        node.scheduler.wait()  # A quick disk: the entry is committed before the reads have ended.
+    replies = wire.replies(len(large) + 4)[-1]
+    assert isinstance(replies, list)
+    assert replies[0] == replies[-1]

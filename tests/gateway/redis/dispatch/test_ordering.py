@@ -1,0 +1,114 @@
+"""Order, atomicity and exactly-once, also on bad days."""
+
+import pytest
+
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT
+from raftcache.gateway.redis.server import RedisSettings
+from tests.framework.gateway.redis_servers import Fronts
+
+
+@pytest.mark.parametrize(
+    ("commands", "reply"),
+    [
+        (["INCR n"], 2),
+        (["SET n 5", "SET m 5"], b"OK"),
+        (["INCRBYFLOAT n 0.5"], b"1.5"),
+        (["RENAME n {n}2"], b"OK"),
+        (["MULTI", "INCR n", "GETDEL n", "EXEC"], [2, b"2"]),
+    ],
+)
+def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[str], reply: object) -> None:
+    """The retry gets the first attempt's reply, and leaves a later write alone."""
+    fronts = Fronts()
+    wire, leader = fronts.connect(), fronts.nodes.lead()
+    wire.pipeline("SET n 1", "GETSET n 1")  # Opens both sessions.
+    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    wire.send(*commands)
+    fronts.nodes.run()
+    assert b"1" != fronts.connect(leader).call("GETSET n later")
+    leader.crash()
+    assert reply == wire.replies(len(commands))[-1]
+    assert b"later" == wire.call("GET n")
+
+
+def test_pipelines_keep_their_order_across_a_failover() -> None:
+    """Three clients count one key up while its leader is cut off."""
+    fronts = Fronts()
+    wires = [fronts.connect(node) for node in fronts.nodes]
+    for wire in wires:
+        wire.call("SET n 0")
+    fronts.nodes.isolate(fronts.nodes.lead())
+    for wire in wires:
+        wire.send(*["INCR n"] * 300)
+    for _ in range(40):
+        fronts.tick()
+    fronts.nodes.heal()
+    counts = [wire.replies(300) for wire in wires]
+    assert [sorted(each) for each in counts] == counts
+    assert list(range(1, 901)) == sorted(count for each in counts for count in each)
+    for front in fronts.fronts.values():
+        assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes)
+
+
+def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
+    """The connection stays open."""
+    fronts = Fronts(settings=RedisSettings())
+    wire = fronts.connect(fronts.nodes.lead())
+    wire.call("SET n 1")
+    fronts.nodes.isolate(fronts.nodes.lead())
+    assert ["UNCERTAIN", "TRYAGAIN", "TRYAGAIN"] == [
+        wire.call(each).split()[0] for each in ("INCR n", "GET n", "INCR n")
+    ]
+    assert not wire.closed
+
+
+@pytest.mark.parametrize(
+    ("between", "reply"), [("GET k", [2]), ("SET k 1", None), ("EXPIRE k 9", None), ("DEL k", None)]
+)
+def test_watch_notices_a_change(between: str, reply: object) -> None:
+    """Also one of the TTL alone, which has no revision."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    wire.pipeline("SET k 1", "WATCH k")
+    fronts.connect().call(between)
+    assert reply == wire.pipeline("MULTI", "INCR k", "EXEC")[-1]
+    assert (reply is not None) == (b"2" == wire.call("GET k"))
+
+
+def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
+    """Its mark is the old one again."""
+    wire = Fronts().connect()
+    assert wire.pipeline("WATCH k", "SET k 1", "GET k", "DEL k", "MULTI", "INCR k", "EXEC")[-1] is None
+
+
+def test_what_must_be_atomic_is_refused_over_slots() -> None:
+    """With the strict switch that includes MULTI."""
+    wire = Fronts(settings=RedisSettings(strict_multi=True)).connect()
+    assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
+    assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
+
+
+@pytest.mark.slow
+def test_long_transactions_and_limits() -> None:
+    """Bytes count, not commands; an error names the limit."""
+    wire = Fronts(4, shards=2).connect()
+    for tag in ("", "{t}"):
+        assert [1] * 1500 == wire.pipeline("MULTI", *[f"INCR {tag}{n}" for n in range(1500)], "EXEC")[-1]
+    assert "limits.key_bytes_max" in wire.call("GET " + "k" * 401)
+    assert "limits.value_bytes_max" in wire.call([b"SET", b"k", bytes(2 << 20)])
+    assert [b"OK"] * 7 == wire.pipeline(*[[b"SET", b"k", bytes(800_000)]] * 7)
+    assert [b"OK", 1, 1, 0] == [wire.call(each) for each in ("SET k v PX 1400", "TTL k", "PEXPIRE k 400", "TTL k")]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"*2000000000\r\n", b"*1\r\n*2000000000\r\n", b"*1\r\n$4000000000\r\n", b"*1\r\n:5\r\n", b"PRI * HTTP/2.0\r\n"],
+)
+def test_bad_input_ends_the_connection_after_the_replies_before_it(data: bytes) -> None:
+    """Those commands come byte by byte, one of them inline."""
+    wire = Fronts().connect()
+    for byte in b'SET k "a b"\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n':
+        wire.connection.data_received(bytes([byte]))
+    wire.connection.data_received(data)
+    *replies, error = wire.replies(3)
+    assert ([b"OK", b"a b"], "ERR Protocol error", True) == (replies, error.partition(":")[0], wire.closed)

@@ -1,0 +1,121 @@
+"""Deep queues and large replies: when the Redis port sends a write again, when it lets it wait, and when it refuses it."""
+
+import pytest
+
+from raftcache.gateway.redis.server import RedisSettings
+from tests.framework.gateway.redis_servers import Fronts, Wire
+from tests.framework.nodes.cluster import Call
+
+MIB = bytes(1 << 20)
+
+
+def warm(fronts: Fronts) -> Wire:
+    """Returns a client at a follower whose sessions are open."""
+    wire = fronts.connect()
+    wire.pipeline("SET warm 1", "GETSET warm 1")
+    return wire
+
+
+def record(fronts: Fronts, word: bytes, *, hold: bool) -> list[Call]:
+    """Returns a list that receives each request between nodes that contains `word`."""
+    calls: list[Call] = []
+
+    def hold_call(call: Call) -> bool:
+        if word in call.payload:
+            calls.append(call)
+        return hold and word in call.payload
+
+    fronts.nodes.hold_calls = hold_call
+    return calls
+
+
+@pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
+def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
+    """The leader answers other commands for three seconds before it gets to this one."""
+    fronts = Fronts(settings=RedisSettings())
+    wire, other = warm(fronts), fronts.connect()
+    calls = record(fronts, b"queued", hold=True)
+    wire.send(command)
+    fronts.nodes.run()
+    for _ in range(30):
+        other.call("GET warm")
+        fronts.tick()
+    (call,) = calls
+    fronts.nodes.let_go(call)
+    assert wire.replies(1)[0] in (b"OK", b"1")
+
+
+@pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
+def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
+    """The write does not wait until the old leader counts as silent."""
+    fronts = Fronts(settings=RedisSettings())
+    wire, here = warm(fronts), next(node for node in fronts.nodes if not node.leads())
+    calls = record(fronts, b"queued", hold=True)
+    wire.send(command)
+    fronts.nodes.run()
+    began_ns = here.clock.monotonic_ns()
+    fronts.nodes.make_leader(here)
+    assert wire.replies(1)[0] in (b"OK", b"1")
+    assert (1, True) == (len(calls), here.clock.monotonic_ns() - began_ns < 10**9)
+
+
+def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
+    """The node leads, so nothing can be lost on the way, although it answers nothing for three seconds."""
+    fronts = Fronts(1, settings=RedisSettings(), sync_inline_below_ns=-1)
+    node = fronts.nodes[1]
+    wire = fronts.connect(node)
+    wire.call("SET warm 1")
+    before = node.replica().commands_applied
+    node.scheduler.hold = True
+    wire.send("SET queued 1")
+    for _ in range(30):
+        fronts.tick()
+    assert before == node.replica().commands_applied
+    node.scheduler.hold = False
+    assert ([b"OK"], before + 1) == (wire.replies(1), node.replica().commands_applied)
+
+
+def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
+    """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
+    fronts = Fronts(settings=RedisSettings(deadline_ms=800))
+    wires = [warm(fronts) for _ in range(7)]
+    record(fronts, b"queued", hold=True)
+    for number, wire in enumerate(wires):
+        wire.send([b"SET", b"queued%d" % number, MIB])
+    assert ["UNCERTAIN"] * 4 + ["TRYAGAIN"] * 3 == [wire.replies(1)[0].split()[0] for wire in wires]
+
+
+def test_an_overloaded_leader_is_asked_once() -> None:
+    """The client gets TRYAGAIN at once."""
+    fronts = Fronts()
+    wire, gateway = warm(fronts), fronts.fronts[fronts.nodes.lead()].gateway
+    calls = record(fronts, b"queued", hold=False)
+    gateway.unfinished.bytes += 2 * gateway.settings.unfinished_bytes_max
+    assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
+
+
+def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
+    """No tick passes, so no write has waited for a retry; and after the first large reply each value is sent once."""
+    fronts = Fronts()
+    wires, counter = [fronts.connect() for _ in range(6)], warm(fronts)
+    for number, wire in enumerate(wires):
+        wire.call([b"SET", b"page%d" % number, MIB])
+    wires[0].call([b"GETSET", b"page0", MIB])
+    clock = counter.connection.client.front.gateway.clock
+    began_ns, calls = clock.monotonic_ns(), record(fronts, b"page", hold=False)
+    for number, wire in enumerate(wires):
+        wire.send([b"GETSET", b"page%d" % number, MIB])
+    assert 1 == counter.call("INCR visits")
+    assert [[MIB]] * 6 == [wire.replies(1) for wire in wires]
+    assert (began_ns, 6) == (clock.monotonic_ns(), sum(call.payload.count(b"page") for call in calls))
+
+
+def test_writes_that_a_full_session_refuses_are_all_done() -> None:
+    """The first large replies come as a surprise, and the session refuses the writes behind them."""
+    fronts = Fronts()
+    wire = warm(fronts)
+    wire.pipeline(*[[b"SET", b"page%d" % number, MIB] for number in range(5)])
+    clock = wire.connection.client.front.gateway.clock
+    began_ns = clock.monotonic_ns()
+    assert [MIB] * 5 == wire.pipeline(*[f"GETDEL page{number}" for number in range(5)])
+    assert began_ns == clock.monotonic_ns()

@@ -1,0 +1,198 @@
+"""The limits on what Redis commands cost, as clients see them. `tests/costs` checks that every command keeps to them."""
+
+import re
+import tracemalloc
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftcache.gateway.gateway import GatewaySettings
+from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.redis.execution import limits
+from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
+from raftcache.gateway.redis.execution.limits import JOB_KEYS_MAX
+from raftcache.gateway.redis.protocol.parser import Parser
+from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire, Words
+
+PAGE = bytes(10_000)
+SMALL = (
+    KvLimits(transaction_bytes_max=50_000),
+    GatewaySettings(batch_reply_bytes_max=100_000, unfinished_bytes_max=200_000),
+)
+PAUSING = replace(PATIENT, turn_ns=0)
+"""The front pauses after every step."""
+
+
+def script(text: str, *keys: str) -> Words:
+    return [b"EVAL", text.encode(), b"%d" % len(keys), *[key.encode() for key in keys]]
+
+
+def small_limits() -> Wire:
+    """Returns a client of nodes with `SMALL` limits, which have the key `{t}page`."""
+    wire = Fronts(limits=SMALL).connect()
+    wire.call([b"SET", b"{t}page", PAGE])
+    return wire
+
+
+def test_a_reply_inside_a_script_is_limited() -> None:
+    """The script cannot catch the refusal, and its earlier write has no effect."""
+    wire = small_limits()
+    text = "redis.call('set', KEYS[2], 1) local k = {} for i = 1, %d do k[i] = KEYS[1] end return #redis.pcall('mget', unpack(k))"
+    assert "limits.batch_reply_bytes_max" in wire.call(script(text % 11, "{t}page", "{t}flag"))
+    assert wire.call("GET {t}flag") is None
+    assert 9 == wire.call(script(text % 9, "{t}page", "{t}flag"))
+
+
+def test_what_a_script_returns_is_limited() -> None:
+    """The node refuses the reply when the script's process announces it."""
+    wire = small_limits()
+    assert "limits.batch_reply_bytes_max" in wire.call(script("return ('x'):rep(200000)"))
+    assert 1 == wire.call(script("return 1"))
+
+
+def test_the_replies_of_one_slot_are_limited_together() -> None:
+    """Each reply fits, and the key is read only once. The transaction is refused before it writes."""
+    wire = small_limits()
+    reply = wire.pipeline("MULTI", "SET {t}flag 1", *["GET {t}page"] * 11, "EXEC")[-1]
+    assert (True, None) == ("limits.batch_reply_bytes_max" in reply, wire.call("GET {t}flag"))
+
+
+def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
+    """It has no effect, and it is sent to a leader only once."""
+    fronts, jobs = Fronts(), []
+    wire = fronts.connect()
+    wire.call([b"GETSET", b"bitmap", bytes(1 << 20)])
+    fronts.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(jobs.append(call))
+    reply = wire.pipeline("MULTI", *["SETRANGE bitmap 0 x"] * 1100, "EXEC")[-1]
+    assert (True, 1) == (reply.startswith("ERR the commands on one slot copy more"), len(jobs))
+    assert b"\0" == wire.call("GETRANGE bitmap 0 0")
+
+
+def test_a_job_that_runs_again_is_charged_once() -> None:
+    """The script writes 30,000 of 50,000 allowed bytes, and starts over because it reads a key that it has not declared."""
+    text = "redis.call('set', KEYS[1], ('x'):rep(30000)) return redis.call('strlen', '{t}page')"
+    assert len(PAGE) == small_limits().call(script(text, "{t}large"))
+
+
+def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
+    """Only what the commit will contain counts as written."""
+    renames = ["RENAME {t}page {t}0", *[f"RENAME {{t}}{number} {{t}}{number + 1}" for number in range(9)]]
+    assert [b"OK"] * 10 == small_limits().pipeline("MULTI", *renames, "EXEC")[-1]
+
+
+def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
+    """The keys of another slot are not written either."""
+    wire = Fronts().connect()
+    assert f"may have {STEP_ARGUMENTS_MAX} arguments" in wire.call("CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX)
+    pairs = " ".join(f"{{t}}{number} 1" for number in range(JOB_KEYS_MAX + 1))
+    assert f"may use {JOB_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
+    assert 0 == wire.call("DBSIZE")
+
+
+def test_a_reply_over_several_slots_is_limited() -> None:
+    """A read is refused. In a transaction that has written, the replies that do not fit say so."""
+    wire, keys = small_limits(), [f"page{number}" for number in range(12)]
+    wire.pipeline(*[[b"SET", key.encode(), PAGE] for key in keys])
+    assert wire.call("MGET " + " ".join(keys)).startswith("ERR the whole reply exceeds limits.batch_reply_bytes_max")
+    replies = wire.pipeline("MULTI", *[f"GETDEL {key}" for key in keys], "EXEC")[-1]
+    assert (9, 3) == (replies.count(PAGE), sum(str(each).startswith("UNCERTAIN") for each in replies))
+
+
+def test_large_jobs_leave_memory_for_small_ones() -> None:
+    """While others hold half of the leader's limit, only a large job is refused."""
+    wire = small_limits()
+    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].gateway.unfinished
+    unfinished.bytes += 110_000
+    assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
+    assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)
+
+
+def test_commands_keep_their_order_when_the_front_pauses() -> None:
+    """The commands behind a long one wait for it, and a transaction stays atomic."""
+    wire = Fronts(settings=PAUSING).connect()
+    pairs = " ".join(f"{{t}}{number} old" for number in range(200))
+    replies = wire.pipeline(f"MSET {pairs}", "SET {t}199 new", "MULTI", "GET {t}0", "GET {t}199", "PING", "EXEC")
+    assert [b"old", b"new", b"PONG"] == replies[-1]
+
+
+def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
+    """The command is checked in parts, each of which has one slot."""
+    fronts = Fronts(1)
+    front = fronts.fronts[fronts.nodes[1]]
+    wire = Wire(fronts, front.connect_cluster(ClientPort(front.clients, front.connect_cluster)))
+    assert wire.call("MGET" + " a" * 256 + " b").startswith("CROSSSLOT")
+
+
+def test_the_scripts_of_two_connections_take_turns() -> None:
+    """A script does not wait for the whole pipeline of another client."""
+    fronts = Fronts(1)
+    first, second, listener = (fronts.connect(fronts.nodes[1]) for _ in range(3))
+    listener.call("SUBSCRIBE order")
+    text = "redis.call('publish', 'order', KEYS[1])"
+    first.send(*[script(text, f"first{number}") for number in range(10)])
+    second.send(script(text, "second"))
+    assert [message[-1] for message in listener.replies(11)].index(b"second") <= 2
+
+
+@pytest.mark.parametrize("leave", ["UNSUBSCRIBE", "RESET"])
+def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
+    """The cleanup of the old subscription does not remove the new one."""
+    fronts = Fronts(settings=PAUSING)
+    wire = fronts.connect()
+    wire.send("SUBSCRIBE " + " ".join(map(str, range(50))), leave, "SUBSCRIBE 49")
+    fronts.nodes.run()
+    assert [0, 1] == fronts.connect().pipeline("PUBLISH 48 m", "PUBLISH 49 m")
+
+
+def test_publishers_are_refused_while_the_queue_is_long() -> None:
+    """The accepted messages all arrive, in order."""
+    fronts = Fronts(1, settings=PAUSING, limits=SMALL)
+    listener, *wires = (fronts.connect(fronts.nodes[1]) for _ in range(11))
+    listener.send("PSUBSCRIBE * " + " ".join(f"*{number}x" for number in range(100)))
+    listener.replies(101)
+    for number, wire in enumerate(wires):
+        wire.send([b"PUBLISH", b"%d" % number, PAGE])
+    assert [1] * 5 + ["TRYAGAIN"] * 5 == [1 if (reply := wire.replies(1)[0]) == 1 else reply[:8] for wire in wires]
+    assert [b"0", b"1", b"2", b"3", b"4"] == [message[2] for message in listener.replies(5)]
+
+
+def test_pipelines_slow_down_before_connections_are_evicted() -> None:
+    """While the connections hold a quarter of their limit, each runs one command at a time."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    clients = wire.connection.client.front.clients
+    clients.held += clients.limits.held_bytes_max // 4
+    wire.send("GET a", "GET b", "GET c")
+    wire.connection.turn(0)
+    assert (1, [None] * 3) == (clients.in_flight, wire.replies(3))
+
+
+def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
+    """`keyword` cuts an argument first. Beside it, only the names in the table of commands are converted."""
+    sources = sorted(Path(limits.__file__).parents[1].rglob("*.py"))
+    converted = {found for path in sources for found in re.findall(r"([\w.\[\]:]+)\.upper\(\)", path.read_text())}
+    assert {"argument[:128]", "command.name"} == converted
+
+
+def test_a_large_argument_is_copied_once() -> None:
+    """Each copy of 20 MiB holds the event loop for 20 ms or more."""
+    parser, size, read = Parser(), 4 << 20, bytes(1 << 16)
+    for data in (b"*1\r\n$%d\r\n" % size, *[read] * (size // len(read)), b"\r", b"\n"):
+        parser.feed(data)
+    tracemalloc.start()
+    try:
+        arguments = parser.next()
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert [bytes(size)] == arguments
+    assert peak_bytes < 1.5 * size
+
+
+def test_a_long_transaction_is_answered_and_discarded_in_steps() -> None:
+    """Its reply is whole and in order, although it is put together and its commands are freed over many turns."""
+    wire, counts = Fronts(settings=PAUSING).connect(), range(1, 700)
+    assert list(counts) == wire.pipeline("MULTI", *["INCR n" for _ in counts], "EXEC")[-1]
+    assert [b"OK", b"699"] == wire.pipeline("MULTI", *["INCR n" for _ in counts], "DISCARD", "GET n")[-2:]

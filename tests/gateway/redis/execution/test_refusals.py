@@ -1,0 +1,127 @@
+"""A refusal that Redis does not have leaves nothing behind: not in a script, not in MULTI, and not after WATCH."""
+
+import pytest
+
+from tests.framework.gateway.redis_servers import Fronts, Wire, Words
+from tests.gateway.redis.commands.test_scripts import script
+
+LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
+
+
+@pytest.fixture(scope="module")
+def fronts() -> Fronts:
+    return Fronts(shards=2)
+
+
+@pytest.fixture
+def wire(fronts: Fronts) -> Wire:
+    """A new connection to an empty database."""
+    wire = fronts.connect()
+    wire.call("FLUSHALL")
+    return wire
+
+
+@pytest.mark.parametrize("form", ["{}", "pcall(function() {} end) return 1"])
+@pytest.mark.parametrize(
+    ("source", "said"),
+    [
+        ("redis.pcall('incr', 'k:fence')", "CROSSSLOT The script uses 'k:fence'"),
+        ("redis.pcall('hset', 'k', 'f', 'v')", "raftcache has no 'hset'"),
+        ("redis.pcall('object', 'freq', 'k')", "'object freq'"),
+        ("redis.pcall('keys', '*')", "does not allow 'keys'"),
+        ("redis.pcall('select', 1)", "does not allow 'select'"),
+        ("redis.pcall('get', '{k}' .. ('x'):rep(400))", "limits.key_bytes_max"),
+        ("redis.pcall('get', '')", "the key is empty"),
+        ("redis.pcall('append', 'k', ('x'):rep(2^20))", "limits.value_bytes_max"),
+        ("redis.pcall('setrange', 'k', 2^20, 'x')", "limits.value_bytes_max"),
+        ("redis.pcall('copy', 'k', '{k}2', 'db', 1)", "another database"),
+        ("redis.pcall('publish', ('c'):rep(1025), 'x')", "1024 bytes"),
+        ("redis.set_repl(redis.REPL_NONE)", "set_repl"),
+        ("struct.pack('b', 1)", "does not support struct"),
+        ("cjson.encode_max_depth(5)", "cjson.encode_max_depth()"),
+    ],
+)
+def test_a_refused_script_has_no_effect(wire: Wire, form: str, source: str, said: str) -> None:
+    """The script cannot catch the refusal and commit what it wrote before."""
+    assert said in wire.call(script("redis.call('set', 'k', 1) " + form.format(source), "k"))
+    assert 0 == wire.call("EXISTS k")
+
+
+@pytest.mark.parametrize("first", ["SET {k}first 1", "SET elsewhere 1"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        *([name, b"k", LARGE] for name in (b"SET", b"SETNX", b"GETSET", b"APPEND", b"MSET", b"MSETNX", b"PUBLISH")),
+        *([name, b"k", b"9", LARGE] for name in (b"SETEX", b"PSETEX", b"SETRANGE")),
+        "SETRANGE k 2000000 x",
+        "COPY k {k}2 DB 1",
+        "CONFIG SET maxmemory 1",
+        *(f"{words} {'x' * 1025}" for words in ("GET", "KEYS", "SCAN 0 MATCH", "PUBSUB NUMSUB", "CLIENT SETNAME")),
+    ],
+    ids=lambda command: command[:14] if isinstance(command, str) else command[0].decode(),
+)
+def test_arguments_beyond_a_limit_discard_the_transaction(wire: Wire, first: str, command: Words) -> None:
+    """The command is refused when it is queued, so no slot is written."""
+    *_, refused, executed = wire.pipeline("MULTI", first, command, "EXEC")
+    assert ("ERR", "EXECABORT", 0) == (refused.split()[0], executed.split()[0], wire.call("DBSIZE"))
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["MULTI", "SET elsewhere 1", *[[b"SET", b"{k}%d" % number, HALF] for number in range(8)], "EXEC"],
+        ["MULTI", "SET k 1", "SELECT 0", *[[b"SET", b"k", HALF]] * 8, "EXEC"],
+        [[b"MSET", b"elsewhere", b"1", *[word for number in range(8) for word in (b"{k}%d" % number, HALF)]]],
+        ["MSET elsewhere 1 " + " ".join(f"{{k}}{number} 1" for number in range(17_000))],
+    ],
+    ids=["slots", "phases", "large values", "many keys"],
+)
+def test_too_much_for_one_slot_writes_no_other(wire: Wire, commands: list[Words]) -> None:
+    """The size of each slot's share is checked before the first proposal."""
+    assert "limits.transaction_bytes_max" in wire.pipeline(*commands)[-1]
+    assert 0 == wire.call("DBSIZE")
+
+
+def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> None:
+    """Over several slots each command of that slot reports it; in a pipeline only the refused command does."""
+    append = [b"APPEND", b"k", HALF]
+    wire.call(append)
+    assert "limits.value_bytes_max" in wire.pipeline("MULTI", "INCR {k}n", append, "EXEC")[-1]
+    undone, elsewhere, refused = wire.pipeline("MULTI", "INCR {k}n", "INCR elsewhere", append, "EXEC")[-1]
+    assert (refused, 1, True) == (undone, elsewhere, "limits.value_bytes_max" in refused)
+    assert [1, 2, refused, 3] == wire.pipeline("INCR {k}n", "INCR {k}n", append, "INCR {k}n")
+
+
+@pytest.mark.parametrize(("stored", "reply"), [(b"", [600_000]), (HALF, "ERR")], ids=["committed", "refused"])
+def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: bytes, reply: object) -> None:
+    """The first answer is lost, and the second APPEND is too large in either case."""
+    fronts = Fronts()
+    wire, leader = fronts.connect(), fronts.nodes.lead()
+    wire.call([b"SET", b"k", stored])
+    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    wire.send("MULTI", [b"APPEND", b"k", HALF], "PING", "STRLEN k", "EXEC")
+    fronts.nodes.run()
+    leader.crash()
+    executed = wire.replies(5)[-1]
+    assert reply == (executed[:1] if isinstance(executed, list) else executed.split()[0])
+
+
+@pytest.mark.parametrize(
+    "watches",
+    [["WATCH a b"], ["WATCH a", "WATCH b"], ["WATCH " + "k" * 401], ["WATCH a", "SELECT 1", "WATCH a", "SELECT 0"]],
+    ids=["slots", "second slot", "long key", "second database"],
+)
+def test_exec_is_refused_after_a_refused_watch(wire: Wire, watches: list[str]) -> None:
+    """The answer is an error, since a client would retry a nil for ever; the next transaction is not affected."""
+    transaction = ["MULTI", "INCR a", "EXEC"]
+    assert wire.pipeline(*watches, *transaction)[-1].startswith("EXECABORT Transaction discarded because of: a refused")
+    assert [1] == wire.pipeline(*transaction)[-1]
+    assert [2] == wire.pipeline(*watches, "UNWATCH", *transaction)[-1]
+
+
+def test_an_old_connection_stays_after_a_refused_watch(wire: Wire) -> None:
+    """On a new connection the EXEC would commit without a guard."""
+    wire.call("WATCH a b")
+    wire.connection.leave(1)
+    wire.call("GET a")
+    assert not wire.closed

@@ -1,0 +1,210 @@
+"""Hostile scripts, written by hand and at random."""
+
+import os
+import random
+import resource
+import signal
+import sys
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import DeadlineExpired
+from raftcache.gateway.redis.lua.child_process import Child
+from raftcache.gateway.redis.lua.interpreter import Interpreter, Script
+from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
+from tests.gateway.redis.commands.test_scripts import COUNT, script
+
+LONG = pytest.mark.long
+LOOP = "function() while true do end end"
+LIBRARIES = "_G redis string table math coroutine cjson cmsgpack bit"
+# Answers the same in a sandbox in which nothing has been changed.
+PROBE = script(
+    f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do r[#r + 1] = type(next(_G[name])) .. type(_G[name].KEYS) end "
+    "return {r, ('a'):rep(2), cjson.encode{1}, type(redis.call('get', KEYS[1])), ARGV, (pcall(function() return x end))}",
+    "none",
+)
+
+
+@pytest.fixture(scope="module")
+def wire() -> Wire:
+    return Fronts(settings=replace(PATIENT, script_memory_bytes=16 << 20)).connect()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "why"),
+    [
+        (f"while true do pcall(coroutine.wrap({LOOP})) end", "script_cpu_ms"),
+        ("('a'):rep(99):find(('a*'):rep(30) .. 'b')", "script_cpu_ms"),
+        ("local s = 'x' while true do s = s .. s end", "script_memory_bytes"),
+        ("pcall(string.rep, 'x', 2^25)", "script_memory_bytes"),
+        ("xpcall(function() return ('x'):rep(2^25) end, type)", "script_memory_bytes"),
+        ("coroutine.resume(coroutine.create(function() return ('x'):rep(2^25) end))", "script_memory_bytes"),
+        ("coroutine.wrap(function() return ('x'):rep(2^25) end)()", "script_memory_bytes"),
+        ("for i = 1, 99 do redis.call('setrange', '{k}' .. i, 1e6, 'x') end", "transaction_bytes_max"),
+        pytest.param(f"xpcall(error, {LOOP})", "script_cpu_ms", marks=LONG),
+        pytest.param("while true do redis.pcall('incr', 'k') end", "script_cpu_ms", marks=LONG),
+        pytest.param("table.insert({}, -2^31 + 1, 1)", "stopped", marks=LONG),
+        pytest.param("local t = {} for i = 1, 90 do t = {t, t} end return t", "stopped", marks=LONG),
+        pytest.param("('a'):rep(1e6):find(('a?'):rep(1e6))", "stopped", marks=LONG),
+    ],
+)
+def test_a_script_beyond_a_limit_has_no_effect(wire: Wire, source: str, why: str) -> None:
+    """The next script runs as if nothing had happened."""
+    wire.call("DEL k")
+    assert why in wire.call(script(f"redis.call('set', 'k', 7); {source}", "k"))
+    assert 1 == wire.call(script(COUNT, "k"))
+
+
+def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wire: Wire) -> None:
+    """Both travel to the leader as one job."""
+    greedy = script("local s = 'x' while true do s = s .. s end", "n")
+    assert "no effect" in wire.pipeline("MULTI", "INCR n", greedy, "EXEC")[-1]
+    first, second, stopped, third = wire.pipeline("INCR n", "INCR n", greedy, "INCR n")
+    assert (1, 2, True, 3) == (first, second, "no effect" in stopped, third)
+
+
+def test_nothing_leads_out(wire: Wire) -> None:
+    """Neither by name, nor through compiled text, nor by bytecode."""
+    names = "python os io debug package require module dofile loadfile getfenv setfenv newproxy print"
+    for name in names.split():
+        assert "nonexistent global" in wire.call(script(f"return {name}"))
+        assert "nonexistent global" in wire.call(script(f"return coroutine.wrap(loadstring('return {name}'))()"))
+    assert "unexpected symbol" in wire.call(script("\x1bLuaQ"))
+    assert "unexpected symbol" in wire.call(script(r"assert(loadstring('\27LuaQ'))"))
+    for source in ("return load", "return ('').dump(type)"):
+        assert "does not support" in wire.call(script(source))
+    assert wire.call(script("return getmetatable('') or getmetatable(_G) or getmetatable(bit)")) is None
+    assert "too many results" in wire.call(script("return {unpack({}, 0, 2^31 - 1)}"))
+    assert "nested more than 100 deep" in wire.call(script("local t = {} t[1] = t t[2] = t return t"))
+    assert wire.call(script("xpcall()")).startswith("ERR sandbox:"), "an error must not show a path"
+    assert "stack overflow" in wire.call(script("local function f() f() end f()"))
+
+
+def test_a_script_leaves_nothing_for_the_next(wire: Wire) -> None:
+    """`rawset` and `table.insert` get past a read-only table; the probe would see it."""
+    clean = wire.call(PROBE)
+    for name in LIBRARIES.split():
+        spoil = f"rawset({name}, 'x', 1) table.insert({name}, 1) redis.setresp(3) "
+        assert clean[0] != wire.call(script(spoil + PROBE[1].decode(), "none"))[0]
+        assert clean == wire.call(PROBE)
+    seed, draw = script("math.randomseed(1)"), script("return math.random(2^30)")
+    assert wire.pipeline(seed, draw) != wire.pipeline(seed, draw)
+
+
+def test_processes_that_start_together_draw_other_numbers() -> None:
+    """Scripts make tokens of them."""
+    replies = set()
+    for child in [Child(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20) for _ in range(2)]:
+        child.send([b"return math.random(2^30)", b"2", b"0"])
+        replies.add(next(filter(None, iter(child.receive, [])))[1])
+        child.end()
+    assert 2 == len(replies)
+
+
+def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
+    """The client does not notice."""
+    wire.call(script(COUNT, "killed"))
+    front = next(front for node, front in wire.fronts.fronts.items() if node.leads())
+    os.kill(front._interpreter._child._process.pid, signal.SIGKILL)
+    assert 2 == wire.call(script(COUNT, "killed"))
+
+
+def test_the_event_loop_goes_on_while_a_script_runs() -> None:
+    """A process that neither answers nor reaches its limit is given up, as are scripts that waited too long."""
+    outcomes, times = [], count(0, NS_PER_MS)
+    clock = SimpleNamespace(monotonic_ns=lambda: next(times))
+    interpreter = Interpreter(
+        clock, lambda: None, pytest.fail, cpu_ms=60_000, memory_bytes=16 << 20, message_bytes_max=1 << 20
+    )
+    for _ in range(2):
+        interpreter.run(Script([b"while true do end", b"2", b"0"], 0, 10**9, list, outcomes.append))
+        interpreter.turn()
+    assert [] == outcomes
+    times = count(10**12)
+    interpreter.turn()
+    assert [DeadlineExpired] * 2 == [type(outcome) for outcome in outcomes]
+
+
+def test_a_script_gets_no_answer_after_its_deadline() -> None:
+    """A loop of calls uses little CPU time of its own, and would keep the other scripts waiting."""
+    outcomes, calls = [], []
+
+    def answer(question: list[bytes]) -> list[bytes]:
+        calls.append(question)
+        return [b"+PONG\r\n"]
+
+    clock = SimpleNamespace(monotonic_ns=lambda: len(calls))
+    interpreter = Interpreter(
+        clock, lambda: None, pytest.fail, cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20
+    )
+    interpreter.run(Script([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, answer, outcomes.append))
+    interpreter.turn()
+    assert (3, DeadlineExpired) == (calls.count([b"call", b"2", b"ping"]), type(outcomes[0]))
+
+
+FUNCTIONS = (
+    "pcall xpcall error rawset rawget next unpack select setmetatable getmetatable loadstring tostring collectgarbage "
+    "redis.call redis.pcall redis.sha1hex redis.error_reply redis.setresp cjson.encode cjson.decode cmsgpack.pack "
+    "cmsgpack.unpack bit.tohex bit.band string.rep string.format string.gsub string.find string.byte table.insert "
+    "table.concat table.sort table.foreach coroutine.wrap coroutine.create coroutine.resume coroutine.yield math.randomseed"
+)
+VALUES = r"t t nil true 0 1 3 -1 2^31 -2^31 1e6 0/0 1/0 '' 'x' 'KEYS' 'get' 'k' '%s%q' '(.-)%1' '\r\n+\0' '[{' '\221\255' cjson.null"
+SHAPES = (
+    "F(E)|F(E, E)|F(E, E, E)|{pcall(F, E, E)}|{E, E}|{err=E}|{ok=E}|{map=E}|{set=E}|{double=E}|rawset(E, E, E)|rawset(t, 1, E)|"
+    "function() return E end|setmetatable(t, {__index=E, __tostring=E, __call=E})|redis.pcall('set', 'k', E)|redis.pcall('expire', 'k', 9, E)"
+)
+
+
+def expression(draw: random.Random, depth: int) -> str:
+    if draw.random() < 1 / depth:
+        return draw.choice(draw.choice([VALUES, VALUES, LIBRARIES, FUNCTIONS]).split())
+    shape = draw.choice(SHAPES.split("|")).replace("F", draw.choice(FUNCTIONS.split()))
+    return "".join(expression(draw, depth - 1) if sign == "E" else sign for sign in shape)
+
+
+@pytest.mark.parametrize("scripts", [100, pytest.param(5_000, marks=LONG)])
+def test_random_scripts_get_one_reply_and_change_no_other(wire: Wire, scripts: int) -> None:
+    """A reply that is malformed, or two, would also shift the probe's."""
+    draw, clean, succeeded = random.Random(scripts), wire.call(PROBE), 0
+    for _ in range(scripts):
+        tries = "".join(f"pcall(function() t[2] = {expression(draw, 3)} end) " for _ in range(8))
+        source = f"local t = {{}} {tries} return {expression(draw, 4)}"
+        if draw.random() < 0.1:
+            source = source.replace(draw.choice(source), chr(draw.randrange(256)), 1)
+        reply = wire.call(script(source, "k"))
+        succeeded += not isinstance(reply, str)
+        assert "crashed" not in str(reply), source
+        assert clean == wire.call(PROBE), source
+    assert succeeded > scripts / 4
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is left against an exploit of Lua itself."""
+    monkeypatch.setenv("CANARY", "1")
+    child = Child(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20)
+    child.send([b""])
+    next(filter(None, iter(child.receive, [])))
+    pid = child._process.pid
+    inherits = b"CANARY" in Path(f"/proc/{pid}/environ").read_bytes()
+    assert (False, (0, 0)) == (inherits, resource.prlimit(pid, resource.RLIMIT_NOFILE))
+    child.end()
+
+
+def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
+    """The others pay nothing."""
+    wire.call(script("return 1"))
+    assert 1 == sum(front._interpreter._child is not None for front in wire.fronts.fronts.values())
+
+
+def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the extra."""
+    monkeypatch.setitem(sys.modules, "lupa", None)
+    refusal, count = Fronts().connect().pipeline(script(COUNT, "n"), "INCR n")
+    assert (True, 1) == ("the extra `lua`" in refusal, count)

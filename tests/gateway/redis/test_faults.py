@@ -1,0 +1,429 @@
+"""Lost messages, full disks, crowds and hostile clients, on nodes that are moved by hand."""
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.errors import PermissionDenied
+from raftcache.gateway.grpc.server.handlers import Peer
+from raftcache.gateway.redis.server import RedisSettings
+from raftcache.shard.request import OneReply, Request
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import Access, CloseSession, Put
+from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire, Words, packed
+from tests.framework.nodes.cluster import SHARD
+from tests.fuzz.on_resp import parsed
+
+
+def send_held(wire: Wire, *commands: Words) -> None:
+    """What the commands send to the leader stays in `nodes.held`."""
+    nodes = wire.fronts.nodes
+    nodes.hold_calls = lambda call: True
+    wire.send(*commands)
+    nodes.run()
+    nodes.hold_calls = lambda call: False
+    assert nodes.held
+
+
+def assert_nothing_is_held(fronts: Fronts) -> None:
+    for front in fronts.fronts.values():
+        assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes)
+
+
+# --- Order, and exactly once ------------------------------------------------------------------------------------------
+
+
+def test_a_read_sees_no_less_than_the_one_before_it() -> None:
+    """The first is delayed on its way."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    send_held(wire, "GET k")
+    wire.send("GET k")
+    fronts.nodes.run()
+    fronts.connect().call("SET k new")
+    assert [b"new", b"new"] == wire.replies(2)
+
+
+@pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
+def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
+    """Without it, a flag may be seen before its data."""
+    fronts = Fronts(settings=replace(PATIENT, strict_order=strict))
+    wire = fronts.connect()
+    wire.call("SET session opened")
+    send_held(wire, "SET data 1")
+    wire.send("SET flag 1")
+    fronts.nodes.run()
+    assert [None, seen] == fronts.connect().call("MGET data flag")
+    assert [b"OK", b"OK"] == wire.replies(2)
+
+
+def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
+    """It takes a new number, and its first attempt is refused when it arrives after all."""
+    fronts = Fronts()
+    wire, other = fronts.connect(), fronts.connect()
+    other.call([b"GETSET", b"large", bytes(1 << 20)])
+    send_held(wire, "INCRBYFLOAT n 1")
+    other.call("GETDEL large")
+    assert [b"1"] == wire.replies(1)
+    fronts.nodes.let_go(fronts.nodes.held[0])
+    fronts.nodes.run()
+    assert b"1" == wire.call("GET n")
+
+
+def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
+    """The next write opens one."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    wire.call("SET n 0")
+    fronts.nodes.lose_answers = lambda call: True
+    wire.send("INCR n")
+    fronts.nodes.run()
+    fronts.nodes.lose_answers = lambda call: False
+    front = wire.connection.client.front
+    close = CloseSession(front.courier._outlets[SHARD, True].session.id)
+    deadline_ns = front.gateway.clock.monotonic_ns() + 10**9
+    front.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], OneReply(lambda _: None))
+    assert wire.replies(1)[0].startswith("UNCERTAIN")
+    assert 2 == wire.call("INCR n")
+
+
+def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
+    """Only those that are alike share an operation."""
+    wire = Fronts().connect()
+    wire.pipeline("SET a 1", "SET b 1 EX 900", "SET c 1 PX 500000", "SET d 1")
+    assert [-1, 900, 500, -1] == wire.pipeline("TTL a", "TTL b", "TTL c", "TTL d")
+    other = wire.fronts.connect()
+    other.pipeline("SELECT 1", "SET a 1")
+    wire.send("SET a zero")
+    other.call("SET a one")
+    assert (b"OK", b"zero", b"one") == (*wire.replies(1), wire.call("GET a"), other.call("GET a"))
+
+
+def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
+    """The first attempt of a later one may still find room."""
+    fronts = Fronts()
+    nodes, (first, second, wire) = fronts.nodes, [fronts.connect() for _ in range(3)]
+    first.call([b"GETSET", b"large", bytes(1 << 20)])
+    send_held(first, "INCRBYFLOAT slow1 1")
+    send_held(fronts.connect(), "GETDEL large")
+    send_held(second, "INCRBYFLOAT slow2 1")
+    send_held(wire, "INCRBYFLOAT n 1")
+    late = nodes.held[-1]
+    nodes.let_go(nodes.held[1])
+    nodes.hold_calls = lambda call: b"slow" in call.payload
+    for _ in range(15):
+        fronts.tick()
+    nodes.hold_calls = lambda call: b"slow2" in call.payload
+    assert [b"1"] == wire.replies(1)
+    nodes.let_go(late)
+    nodes.run()
+    assert b"1" == wire.call("GET n")
+
+
+def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
+    """The read among them had no effect, and says so."""
+    fronts = Fronts(settings=RedisSettings(deadline_ms=300))
+    wire = fronts.connect()
+    fronts.nodes.lose_answers = lambda call: b"INCR" in call.payload
+    replies = wire.pipeline("SET n 0", "INCR n", "GET n")
+    assert ([b"OK", "UNCERTAIN", "TRYAGAIN"], b"1") == ([each.split()[0] for each in replies], wire.call("GET n"))
+
+
+def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
+    """An MSET falls between the rounds."""
+    fronts = Fronts()
+    leader, wire = fronts.nodes.lead(), fronts.connect()
+    executor, rounds = fronts.fronts[leader]._executor, []
+    gateway = executor._gateway
+    executor._gateway = replace(gateway, node=SimpleNamespace(submit=lambda *asked: rounds.append(asked)))
+    wire.send("MGET " + " ".join(f"{{t}}{number}" for number in range(130)))
+    fronts.nodes.run()
+    leader.host.submit(*rounds.pop())
+    fronts.nodes.run()
+    executor._gateway = gateway
+    fronts.connect().call("MSET {t}0 new {t}129 new")
+    leader.host.submit(*rounds.pop())
+    assert [b"new", b"new"] == wire.replies(1)[0][::129]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
+def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
+    """Requests come late, answers never, and leaders are cut off; each reply is the true length."""
+    fronts, dice = Fronts(shards=2, settings=RedisSettings()), random.Random(seed)
+    nodes, wires = fronts.nodes, [fronts.connect(node) for node in fronts.nodes]
+    sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
+    nodes.hold_calls = nodes.lose_answers = lambda call: dice.random() < 0.15
+    for number in range(200):
+        wire, key, element = dice.choice(wires), dice.choice("abc"), b"<%d>" % number
+        append = [b"APPEND", key.encode(), element]
+        commands = ["MULTI", append, f"TTL {key}", "EXEC"] if dice.random() < 0.15 else [append]
+        wire.send(*commands)
+        sent[wire].append((key, element, len(commands)))
+        if nodes.held and dice.random() < 0.1:
+            nodes.let_go(nodes.held.pop(dice.randrange(len(nodes.held))))
+        if number % 50 == 20:
+            nodes.heal()
+            nodes.isolate(dice.choice(list(nodes)))
+        if dice.random() < 0.7:
+            fronts.tick()
+    nodes.hold_calls = nodes.lose_answers = lambda call: False
+    nodes.heal()
+    replies = {element: wire.replies(count)[-1] for wire in wires for _, element, count in sent[wire]}
+    for call in nodes.held:
+        nodes.let_go(call)
+    nodes.run()
+    values = dict(zip("abc", wires[0].call("MGET a b c"), strict=True))
+    for wire in wires:
+        lengths = Counter[str]()
+        for key, element, count in sent[wire]:
+            reply, times = replies[element], values[key].count(element)
+            if isinstance(reply, str):
+                assert times <= {"UNCERTAIN": 1, "TRYAGAIN": 0}[reply.split()[0]]
+                continue
+            length = reply if count == 1 else reply[0]
+            assert (1, True, True) == (times, values[key][:length].endswith(element), length > lengths[key])
+            lengths[key] = length
+    assert_nothing_is_held(fronts)
+
+
+def test_a_command_on_many_slots_has_one_deadline() -> None:
+    """A client that waits longer would time out, and send it again."""
+    fronts = Fronts(settings=RedisSettings(deadline_ms=500))
+    wire = fronts.connect(fronts.nodes[1])
+    fronts.nodes.isolate(fronts.nodes[1])
+    began_ns = fronts.nodes[1].clock.monotonic_ns()
+    assert wire.call("DEL " + " ".join(map(str, range(600)))).startswith("TRYAGAIN")
+    assert fronts.nodes[1].clock.monotonic_ns() - began_ns < 10**9
+
+
+# --- WATCH ------------------------------------------------------------------------------------------------------------
+
+
+def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
+    """Other keys do not count, nor what came before; a history that is too short does."""
+    fronts = Fronts()
+    wire, other = fronts.connect(), fronts.connect()
+    for key, reply in (("lock", None), ("{lock}other", [0])):
+        wire.call("WATCH lock")
+        other.pipeline(f"SET {key} 1", f"DEL {key}")
+        assert reply == wire.pipeline("WATCH lock", "MULTI", "DEL lock", "EXEC")[-1]
+    wire.pipeline("WATCH lock", "SET lock 1", "DEL lock")
+    fronts.nodes.lead().engine.watches.histories.of(SHARD).drop_oldest()
+    assert wire.pipeline("MULTI", "DEL lock", "EXEC")[-1] is None
+
+
+def test_watch_goes_by_expiry_and_not_by_removal() -> None:
+    """A key that expires aborts (Redis #9068); one that had expired before does not."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    for before, after, reply in (("WATCH k", "PING", None), ("PING", "WATCH k", [1])):
+        wire.pipeline("SET k 5 PX 150", before)
+        fronts.nodes.tick(2)
+        wire.call(after)
+        fronts.nodes.tick(5)
+        assert reply == wire.pipeline("MULTI", "INCR k", "EXEC")[-1]
+
+
+def test_exec_aborts_after_a_watch_that_failed() -> None:
+    """Some clients do not wait for its reply."""
+    fronts = Fronts(settings=RedisSettings(deadline_ms=200))
+    wire = fronts.connect()
+    send_held(wire, "WATCH k")
+    assert wire.replies(1)[0].startswith("TRYAGAIN")
+    assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
+
+
+def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
+    """The write is proposed when the transaction has read."""
+    fronts = Fronts()
+    leader = fronts.nodes.lead()
+    wire, executor = fronts.connect(), fronts.fronts[leader]._executor
+    wire.call("SET n 1")
+    intruders = [Put(b"n", b"10", namespace=executor._gateway.routes.namespace("redis-0"))]
+
+    def submit(requests: list[Request], sink: object) -> None:
+        if intruders and requests[0].operation.writes():
+            intruder = Request(None, intruders.pop(), requests[0].slot, requests[0].deadline_ns)
+            leader.host.submit([intruder], OneReply(lambda _: None))
+        leader.host.submit(requests, sink)
+
+    executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
+    assert [11, 12] == wire.pipeline("MULTI", "INCR n", "INCR n", "EXEC")[-1]
+
+
+def test_an_old_connection_ends_only_between_transactions() -> None:
+    """A new one would know nothing of the WATCH."""
+    wire = Fronts().connect()
+    wire.call("WATCH k")
+    wire.connection.leave(1)
+    assert [None, b"OK", b"QUEUED", [1]] == [wire.call(each) for each in ("GET k", "MULTI", "INCR k", "EXEC")]
+    assert wire.closed
+
+
+# --- Shortage ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
+    """They are the way out."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    wire.call("MSET {t}a 1 {t}b 1")
+    fronts.nodes.lead().replica().full = "the state is full"
+    assert "OOM the state is full" == wire.call("MSET {t}a 2 {t}b 2")
+    assert [b"1"] == wire.pipeline("MULTI", "GET {t}a", "EXEC")[-1]
+    assert 2 == wire.call("DEL {t}a {t}b")
+
+
+def test_many_pipelines_are_slowed_and_not_refused() -> None:
+    """Together they have more commands than may be in flight. The metrics count each."""
+    fronts = Fronts()
+    clients, counted = fronts.fronts[fronts.nodes[1]].clients, Counter[tuple[str, str]]()
+    clients.limits = replace(clients.limits, in_flight_max=20)
+    clients.on_ended = lambda method, code, took_ns, count=1: counted.update({(method, code): count})
+    wires = [fronts.connect(fronts.nodes[1]) for _ in range(10)]
+    for wire in wires:
+        wire.send("GET", *[f"GET {number}" for number in range(20)], "TTL k")
+    assert [[*[None] * 20, -2]] * 10 == [wire.replies(22)[1:] for wire in wires]
+    assert {("redis.get", "OK"): 200, ("redis.ttl", "OK"): 10, ("redis.unknown", "INVALID_ARGUMENT"): 10} == counted
+
+
+def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
+    """Its whole commands take effect; half a command and an open MULTI do not."""
+    fronts = Fronts()
+    wire, half, queued = fronts.connect(), fronts.connect(), fronts.connect()
+    unfinished = wire.connection.client.front.gateway.unfinished
+    half.connection.data_received(packed("SET half 1")[:-1])
+    queued.send("MULTI", "SET queued 1")
+    send_held(wire, [b"MSET", b"a", bytes(50_000), b"b", b""])
+    for each in (wire, half, queued):
+        each.close()
+    fronts.nodes.run()
+    assert unfinished.bytes > 50_000
+    fronts.until(lambda: not unfinished.bytes)
+    assert [2, 0] == fronts.connect().pipeline("EXISTS a b", "EXISTS half queued")
+    assert_nothing_is_held(fronts)
+
+
+def test_commands_that_arrived_before_a_close_are_run() -> None:
+    """They include those behind a command that runs alone, those beyond one turn, and a transaction after WATCH."""
+    fronts = Fronts()
+    wire, other = fronts.connect(), fronts.connect()
+    wire.send("PUBLISH c 1", *["INCR n"] * 300, "WATCH n", "MULTI", "INCR n", "EXEC", "SUBSCRIBE c", "PING")
+    wire.close()
+    fronts.until(lambda: wire.connection.lost)
+    assert [b"301", 0] == other.pipeline("GET n", "PUBLISH c 2")
+    assert_nothing_is_held(fronts)
+
+
+def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() -> None:
+    """They are counted while they wait, and an eviction drops them."""
+    fronts = Fronts()
+    wire = fronts.connect()
+    send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
+    wire.close()
+    fronts.nodes.run()
+    assert wire.connection.client.front.clients.held > 50_000
+    wire.connection.evict()
+    fronts.until(wire.connection.client.is_idle)
+    assert 0 == fronts.connect().call("EXISTS k")
+    assert_nothing_is_held(fronts)
+
+
+def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
+    """They get no reply, so no limit on replies ends the turn."""
+    wire = Fronts().connect()
+    wire.connection.data_received(b"\n*0\r\n" * 1000 + b"PING\r\n")
+    wire.connection.turn(1)
+    assert not wire.received
+    assert [b"PONG"] == wire.replies(1)
+
+
+def test_large_replies_are_made_a_few_in_a_turn() -> None:
+    """Each MGET makes 5 MB of one small value, so the node's limit on reads does not see it."""
+    fronts = Fronts(1)
+    node = fronts.nodes[1]
+    wires = [fronts.connect(node) for _ in range(3)]
+    wires[0].call([b"SET", b"k", bytes(50_000)])
+    for wire in wires:
+        wire.send("MGET" + " k" * 100)
+    while node.scheduler.step():
+        assert sum(wire.connection.client.held_bytes for wire in wires) < 6e6
+    assert all(wire.received for wire in wires)
+
+
+# --- Hostile clients --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b"*1000000\r\n", b"invalid multibulk length (at most 200001)"),
+        (b"*1\r\n$8000000000\r\n", b"invalid bulk length (at most 20971520)"),
+        (b"*1\r\n$-1\r\n", b"invalid bulk length"),
+        (b"*1\r\n$1\r\nab\r\n", b"does not end where"),
+        (b"*1\r\n" * 2000, b"expected '$', got '*'"),
+        (b"*" + b"9" * 70_000, b"too big inline request"),
+        (b'GET "a"b\r\n', b"unbalanced quotes"),
+        (b"POST / HTTP/1.1\r\n\r\nFLUSHALL\r\n", b"Redis port; gRPC is at listen.client"),
+        (b"\x16\x03\x01", b"no TLS"),
+    ],
+    ids=lambda data: data[:20].decode(),
+)
+def test_the_parser_says_what_is_wrong(data: bytes, said: bytes) -> None:
+    """It waits for no announced byte first."""
+    (error,) = parsed(data, 4096)
+    assert said in error
+
+
+def test_inline_commands_have_the_quotes_of_redis() -> None:
+    """Escapes count between double quotes."""
+    assert [[b"SET", b"A\n b", b"it's\\n", b"", b"a\\b"]] == parsed(
+        rb""" SET "\x41\n b" 'it\'s\n' "" a\b """ b"\r\n", 3
+    )
+
+
+class Secretive:
+    """Nobody touches `{t}secret`, or writes `{t}fixed`."""
+
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+        for access in accesses:
+            for key in (b"{t}secret", b"{t}fixed")[: 1 + access.writes]:
+                if access.lo <= key and (access.hi is None or key < access.hi):
+                    raise PermissionDenied("no")
+
+
+def test_every_way_to_a_key_passes_the_authorizer() -> None:
+    """A refusal inside MULTI ends all of it."""
+    fronts = Fronts()
+    for front in fronts.fronts.values():
+        front.gateway = replace(front.gateway, authorizer=Secretive())
+    wire = fronts.connect()
+    forms = "GET S,MGET a S,MSET a 1 F 1,RENAME {t}a F,COPY S {t}a,WATCH S,MEMORY USAGE S,GETEX F PERSIST,UNLINK a F"
+    for form in forms.split(","):
+        words = [{"S": "{t}secret", "F": "{t}fixed"}.get(word, word) for word in form.split()]
+        assert "NOPERM no" == wire.call(" ".join(words)), form
+    assert wire.pipeline("MULTI", "SET a 1", "DEL {t}fixed", "EXEC")[-1].startswith("EXECABORT")
+    assert [None, None] == wire.call("MGET a {t}fixed")
+
+
+@pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])
+def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
+    """The harness raises what the front takes for a bug."""
+    fronts, dice = Fronts(), random.Random(rounds)
+    words = b"k k {k}2 0 0 1 1 2 -1 1e9999 nan 4294967296 9223372036854775807 -9223372036854775808 * [ \\ \xff".split()
+    words += [b"", b"a\r\nb", b"9" * 5000, *b"EX PXAT NX GET GT COUNT MATCH TYPE DB AUTH SETNAME ID".split()]
+    for command in fronts.fronts[fronts.nodes[1]].commands * rounds:
+        name = command.name.encode().split(b"|")
+        count = abs(command.arity) - len(name) + (dice.randrange(4) if command.arity < 0 else 0)
+        arguments, wire = name + dice.choices(words, k=count), fronts.connect()
+        wire.pipeline(
+            *dice.choice([[arguments], [arguments], ["MULTI", arguments, "EXEC"]])[: 1 if b"quit" in name else 3]
+        )
+        wire.close()
+    fronts.nodes.run()
+    assert_nothing_is_held(fronts)

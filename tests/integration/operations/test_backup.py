@@ -1,0 +1,291 @@
+"""`raftcache backup`, `export` and `import` against real nodes."""
+
+import json
+import math
+import random
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from raftcache import Client, ops
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli import main
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.clock import SystemClock
+from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
+from raftcache.statemachine.model.layout import decode_record
+from raftcache.storage.backup import archive as backup_archive
+from raftcache.storage.backup.archive import Archive, ArchiveError
+from tests.framework.processes.cluster import Cluster, running
+
+KEYS = {b"key:%d" % number: random.Random(number).randbytes(20_000) for number in range(120)}
+"""Several blocks for each of two shards."""
+
+
+def command(cluster: Cluster | None, *words: object, code: int = Exit.OK, stdin: str = "") -> str:
+    """Its standard output; standard error if it is to fail."""
+    where = [] if cluster is None else ["--endpoints", cluster.endpoints]
+    done = CliRunner().invoke(main, [*map(str, words), *where], stdin, env={"RAFTCACHE_TIMEOUT": "60s"})
+    assert code == done.exit_code, f"{done.output}{done.exception!r}"
+    return done.stderr if code else done.stdout
+
+
+def client(cluster: Cluster, namespace: str = "") -> Client:
+    return Client(cluster.endpoints, timeout=60, namespace=namespace)
+
+
+@contextmanager
+def filled(root: Path, nodes: int) -> Iterator[Cluster]:
+    with running(root, nodes=nodes, shards=2) as cluster:
+        with client(cluster) as rc:
+            rc.batch([ops.put(key, value) for key, value in KEYS.items()])
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One node with `KEYS`."""
+    with filled(tmp_path_factory.mktemp("old"), 1) as cluster:
+        yield cluster
+
+
+def content(location: object) -> dict[bytes, bytes]:
+    (archive,) = Archive.all_in(str(location))
+    blocks = [columns for shard in archive.manifest().shards.values() for columns in archive.read_shard(shard)]
+    return {entry.key: entry.value for columns in blocks for entry in map(decode_record, *columns)}
+
+
+def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]) -> None:
+    """Each block is a part, and `act` gets its name."""
+    write = Archive._write
+
+    def acting(archive: Archive, file: str, data: bytes) -> None:
+        if file.endswith(".part"):
+            act(file)
+        write(archive, file, data)
+
+    monkeypatch.setattr(backup_archive, "PART_BYTES", 1)
+    monkeypatch.setattr(Archive, "_write", acting)
+
+
+@pytest.mark.slow
+def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path: Path) -> None:
+    """With another number of shards. One shard holds all of a namespace that evicts, far beyond an even share."""
+    command(old, "namespace", "create", "hot", "--max-keys", 100, "--evict", "lru", "--default-ttl", "1h")
+    command(old, "cluster", "set", "read-leases", "on")
+    with client(old) as rc, client(old, "hot") as hot:
+        hot.batch([ops.put(f"{{t}}{number}", b"", ttl=math.inf) for number in range(45)])
+        rc.put("timed", b"", ttl=5_000)
+        with rc.lock("job", ttl=600) as deposed, rc.watch(prefix="") as watch:
+            position, stale_guard = watch.position, deposed.guard
+        with rc.lock("job", ttl=600) as holder, rc.lease("leased", ttl=600) as lease:
+            rc.put("guarded", b"", guard=holder.guard)
+            rc.put("leased", b"", lease=lease)
+            command(old, "backup", "save", tmp_path / "b")
+        later, left = rc.put("job", b"after the backup").revision, rc.ttl("timed")
+    assert "holds keys" in command(old, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
+
+    with running(tmp_path / "new", nodes=1, shards=3) as new, client(new) as rc, client(new, "hot") as hot:
+        command(new, "backup", "restore", tmp_path / "b")
+        assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}
+        assert 3_000 < rc.ttl("timed") < left + 1
+        assert [math.inf] * 45 == [entry.ttl for entry in hot.scan()]
+        assert settings(old) == settings(new)
+        assert (None, None) == (rc.get("leased"), rc.get("job"))
+        with pytest.raises(LeaseExpired):
+            rc.put("leased", b"", lease=lease)
+        with pytest.raises(Fenced):
+            rc.put("guarded", b"", guard=stale_guard)
+        with pytest.raises(InvalidRequest, match="another cluster"), rc.watch(prefix="", position=position):
+            pass
+        with rc.lock("job", wait=0, ttl=600) as lock:
+            assert lock.token > later
+        rc.delete("key:1")
+        assert "already" in command(new, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
+        assert rc.get("key:1") is None
+
+
+def settings(cluster: Cluster) -> tuple[Any, ...]:
+    listed = cluster.admin(cluster.nodes[0]).ListNamespaces(admin_pb2.ListNamespacesRequest()).namespaces
+    return dict(cluster.info().settings), [(each.name, each.settings) for each in listed]
+
+
+@pytest.mark.slow
+def test_an_interrupted_save_goes_on_behind_its_last_part(
+    old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From the same copy. Before that, and once it is damaged, it is not restored."""
+    written: list[str] = []
+
+    def fail_once(file: str) -> None:
+        written.append(file)
+        if len(written) == 3:
+            raise ArchiveError("the store is away")
+
+    before_each_part(monkeypatch, fail_once)
+    assert "--resume" in command(old, "backup", "save", tmp_path, "one", code=Exit.FAILURE)
+    assert "unfinished" in command(None, "backup", "list", tmp_path)
+    assert "unfinished" in command(old, "backup", "restore", tmp_path, "one", code=Exit.PRECONDITION)
+    command(old, "backup", "save", tmp_path, "--resume")
+    assert written[2] == written[3]
+    assert KEYS.items() <= content(tmp_path).items()
+    assert "backup" not in str(old.info().notices)
+    (tmp_path / "one" / written[1]).write_bytes(b"other")
+    assert written[1] in command(old, "backup", "restore", tmp_path, code=Exit.FAILURE)
+
+
+@pytest.mark.slow
+def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
+    old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Parts of two copies do not fit together."""
+
+    def fail(file: str) -> None:
+        if file.startswith("shard-0001-00002"):
+            raise ArchiveError("the store is away")
+
+    with monkeypatch.context() as failing:
+        before_each_part(failing, fail)
+        command(old, "backup", "save", tmp_path, "one", code=Exit.FAILURE)
+    begun = (archive := Archive(str(tmp_path), "one")).manifest()
+    of = admin_pb2.CopyOf(backup=begun.id, shard=1, node=begun.shards[1].source.node)
+    old.admin(old.nodes[0]).ReleaseCopy(admin_pb2.ReleaseCopyRequest(of=of))
+    command(old, "backup", "save", archive.url, "--resume")
+    assert begun.parts[0] not in archive.manifest().parts
+    assert KEYS.items() <= content(tmp_path).items()
+
+
+def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
+    """The namespace's default TTL is only for lines that say nothing."""
+    command(old, "namespace", "create", "copy", "--default-ttl", "1h")
+    with client(old) as rc, client(old, "copy") as copy, rc.lease("x:leased", ttl=600) as lease:
+        rc.batch(
+            [ops.put(b"x:\xff", b"\xfe\n"), ops.put("x:é", b"", ttl=10_800), ops.put("x:leased", b"", lease=lease)]
+        )
+        lines = command(old, "export", "--prefix", "x:") + '\n{"key": "y", "value": "1"}\n'
+        lines += json.dumps({"key": "z", "value": "", "expire_at_ms": 10**12})
+        assert "imported 3 keys; skipped 1" in command(old, "import", "--namespace", "copy", stdin=lines)
+        found = [(entry.key, entry.value, round(entry.ttl / 3600, 0)) for entry in copy.scan()]
+    assert [("x:é".encode(), b"", 3), (b"x:\xff", b"\xfe\n", math.inf), (b"y", b"1", 1)] == found
+
+
+@pytest.mark.interpreted
+def test_the_cluster_decides_which_imported_lines_have_expired(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command's clock is a day ahead: a line with an hour left is imported, and an expired one overwrites nothing."""
+    command(old, "namespace", "create", "ahead")
+    now_ms = SystemClock().wall_ms()
+    monkeypatch.setattr(SystemClock, "wall_ms", lambda _: now_ms + 86_400_000)
+    times_ms = {"alive": now_ms + 3_600_000, "expired": now_ms - 3_600_000}
+    lines = "\n".join(json.dumps({"key": key, "value": "new", "expire_at_ms": at}) for key, at in times_ms.items())
+    with client(old, "ahead") as rc:
+        rc.put("expired", b"kept")
+        assert "imported 1 keys; skipped 1" in command(old, "import", "--namespace", "ahead", stdin=lines)
+        assert [(b"alive", b"new"), (b"expired", b"kept")] == [(entry.key, entry.value) for entry in rc.scan()]
+
+
+@pytest.mark.interpreted
+def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pipe takes an hour for each line."""
+    with client(old) as rc:
+        rc.batch([ops.put(f"slow:{{t}}{number}", b"", ttl=600) for number in range(2)])
+    lines: list[str] = []
+    monkeypatch.setattr(click, "echo", lambda line, **_: lines.append(line))
+    monkeypatch.setattr(SystemClock, "wall_ms", lambda _: 3_600_000 * len(lines))
+    command(old, "export", "--prefix", "slow:")
+    assert json.loads(lines[1])["expire_at_ms"] < 3_600_000
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "{",
+        "[]",
+        '{"key": "", "value": ""}',
+        '{"key": "k", "value": 1}',
+        '{"key": "k", "value": "", "expire_at_ms": 60}',
+    ],
+)
+def test_import_names_the_line_that_is_wrong(old: Cluster, line: str) -> None:
+    """Empty lines count."""
+    assert "line 2: " in command(old, "import", stdin=f"\n{line}", code=Exit.FAILURE)
+
+
+@pytest.mark.long
+def test_a_save_under_load_outlives_the_node_that_it_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transactions on the first and the last key of a shard stay whole; the backup goes into another number of nodes."""
+    with filled(tmp_path / "old", 3) as old, client(old) as rc, ThreadPoolExecutor(1) as pool:
+        stop, pair = threading.Event(), [ops.incr("a{b}"), ops.incr("z{b}")]
+
+        def load() -> None:
+            while not stop.wait(0.005):
+                rc.txn(then=pair)
+
+        def kill_source(file: str) -> None:
+            if file.startswith("shard-0001-00001") and all(node.running for node in old.nodes):
+                source = Archive(str(tmp_path / "b"), "one").manifest().shards[1].source.node
+                next(node for node in old.nodes if old.node_id(node) == source).kill()
+
+        before_each_part(monkeypatch, kill_source)
+        rc.txn(then=pair)
+        loading = pool.submit(load)
+        try:
+            command(old, "backup", "save", tmp_path / "b", "one", "--timeout", "15s")
+        finally:
+            stop.set()
+        loading.result()
+        assert 2 == sum(node.running for node in old.nodes)
+    with running(tmp_path / "new", nodes=4, shards=3) as new, client(new) as rc:
+        command(new, "backup", "restore", tmp_path / "b")
+        found = {entry.key: entry.value for entry in rc.scan()}
+    assert found.pop(b"a{b}") == found.pop(b"z{b}")
+    assert KEYS == found
+
+
+@pytest.mark.long
+def test_one_reachable_node_relays_for_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in front of containers, whose own addresses mean nothing outside."""
+    with filled(tmp_path / "old", 3) as old:
+        seen, door = old.info(), old.leader_of(1)
+        for node in seen.nodes:
+            node.client_address = "127.0.0.1:1"
+        monkeypatch.setattr(AdminClient, "cluster", lambda _: seen)
+        command(None, "backup", "save", tmp_path / "b", "--endpoints", door.address)
+        assert any(node.metric("raftcache_backup_sent_bytes_total") for node in old.nodes if node is not door)
+    assert KEYS == content(tmp_path / "b")
+
+
+@pytest.mark.long
+def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_path: Path) -> None:
+    """By the variables that the documents name, with each command in a process of its own."""
+    moto = pytest.importorskip("moto.server", reason="`make test-long` installs it")
+    server = moto.ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server.start()
+    url = "http://{}:{}".format(*server.get_host_and_port())
+    variables = {"AWS_ENDPOINT_URL": url, "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
+
+    def backup(action: str, cluster: Cluster) -> subprocess.CompletedProcess[str]:
+        words = [sys.executable, "-m", "raftcache.cli", "backup", action, "s3://bucket/cache"]
+        where = {"RAFTCACHE_ENDPOINTS": cluster.endpoints, "RAFTCACHE_TIMEOUT": "60s"}
+        return subprocess.run(words, env=variables | where, capture_output=True, text=True, check=False)
+
+    try:
+        assert backup("save", old).stderr.startswith("raftcache: s3://bucket/cache")
+        urlopen(Request(f"{url}/bucket", method="PUT")).close()
+        assert "saved s3://bucket/cache/" in backup("save", old).stdout
+        assert "complete" in backup("list", old).stdout
+        with running(tmp_path, nodes=1, shards=1) as new, client(new) as rc:
+            assert "restored" in backup("restore", new).stdout
+            assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}
+    finally:
+        server.stop()

@@ -1,0 +1,47 @@
+"""A backup that release 0.3.0 saved restores into this release, whatever else has changed.
+
+Never save `backup-0.3.0/` again: it stands for the backups that users have.
+"""
+
+import math
+from pathlib import Path
+
+from redis import Redis
+
+from raftcache import Client
+from tests.framework.processes.cluster import running
+from tests.framework.processes.operator import operate
+from tests.framework.processes.ports import free_port
+
+BACKUP = Path(__file__).with_name("backup-0.3.0")
+LAST_TOKEN = 55
+"""The fencing token of the lock `job`, which was held when the backup was saved."""
+
+
+def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
+    """Values, versions, TTLs, namespaces, Redis databases, cluster settings and the order of fencing tokens survive."""
+    port = free_port()
+    with running(tmp_path, nodes=1, shards=3, settings={"listen.redis": f"127.0.0.1:{port}"}) as cluster:
+        operate(cluster, "backup", "restore", str(BACKUP))
+        with Client(cluster.endpoints, timeout=60) as rc:
+            expected = {b"key:%d" % number: b"value %d" % number for number in range(100)}
+            expected |= {
+                b"\x00\xff": bytes(range(256)),
+                b"empty": b"",
+                b"twice": b"2",
+                b"lasting": b"x",
+                b"guarded": b"x",
+            }
+            # The key `fleeting` is in the backup too, with a TTL that has long run out.
+            assert expected | {b"counter": b"41"} == {entry.key: entry.value for entry in rc.scan()}
+            assert (2, math.inf) == (rc.get("twice").version, rc.get("twice").ttl)
+            assert 0 < rc.get("lasting").ttl < 90 * 365 * 86400
+            with rc.lock("job") as lock:
+                assert lock.token > LAST_TOKEN
+        with Client(cluster.endpoints, namespace="pages", timeout=60) as pages:
+            assert b"<html>" == pages.get("home").value
+        for database in (0, 3):
+            with Redis("127.0.0.1", port, database) as redis:
+                assert b"db %d" % database == redis.get("from redis")
+        assert "lru" in operate(cluster, "namespace", "show", "pages")
+        assert "1h" == cluster.info().settings["heal.after"]

@@ -1,0 +1,145 @@
+"""`raftcache recover` on what real nodes left on their disks: what it says, and which keys its backup has."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+import raftcache
+from raftcache.cli.main import main
+from raftcache.cli.toolkit.exits import Exit
+from raftcache.storage.backup.archive import Archive
+from raftcache.storage.boot_ids import Lives
+from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.quarantine import set_aside
+from tests.framework.processes.cluster import running, wait_until
+
+VALUES = [b"<value %d>" % number for number in range(10)]
+EARLY = 6
+"""So many were written before n3 stopped."""
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """n3 stopped early and cleanly; n1 and n2 have all values, and were killed."""
+    root = tmp_path_factory.mktemp("recover")
+    with (
+        running(root, shards=1, settings={"storage.segment_bytes": "8MiB"}) as cluster,
+        raftcache.Client(cluster.endpoints, timeout=60) as client,
+    ):
+        for number, value in enumerate(VALUES):
+            if number == EARLY:
+                wait_until(
+                    lambda: EARLY == cluster.nodes[2].metric("raftcache_state_records", shard="1"), "n3 to apply"
+                )
+                cluster.nodes[2].stop()
+            client.put(f"k{number}", value)
+    return root
+
+
+@pytest.fixture
+def disks(originals: Path, tmp_path: Path) -> Iterator[list[Path]]:
+    """Copies of the three directories."""
+    yield [shutil.copytree(originals / name / "data", tmp_path / name) for name in ("n1", "n2", "n3")]
+    shutil.rmtree(tmp_path)
+
+
+def run(*arguments: object, typed: str = "") -> Result:
+    return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=typed, catch_exceptions=False)
+
+
+def recovered(*disks: Path) -> tuple[list[bytes], str]:
+    """The values in the backup, and what the dry run called missing."""
+    told, location = json.loads(run(*disks, "--dry-run", "-o", "json").stdout), disks[0].parent / "backup"
+    assert Exit.OK == run(*disks, "--to", location, typed=told["cluster"]).exit_code
+    archive = Archive.all_in(str(location))[-1]
+    shards = archive.manifest().shards.values()
+    data = b"".join(b"".join(records) for shard in shards for _, records in archive.read_shard(shard))
+    values = [value for value in VALUES if value in data]
+    assert len(values) == told["shards"][0]["keys"]
+    return values, told["shards"][0]["missing"]
+
+
+def damage(disk: Path, pattern: str, data: bytes) -> None:
+    [path] = [path for path in disk.glob(pattern) if data in path.read_bytes()]
+    path.write_bytes(path.read_bytes().replace(data, data.upper()))
+
+
+def test_one_survivor_gives_all_that_it_has_and_promises_no_more(disks: list[Path]) -> None:
+    """Also its last write, which it may not know to be committed. Its files stay as they are."""
+    before = {path: path.stat().st_mtime_ns for disk in disks for path in disk.rglob("*")}
+    for disk, expected in ((disks[0], VALUES), (disks[2], VALUES[:EARLY])):
+        values, missing = recovered(disk)
+        assert expected == values
+        assert missing.startswith("perhaps writes after entry")
+    assert before == {path: path.stat().st_mtime_ns for disk in disks for path in disk.rglob("*")}
+
+
+def test_majority_proves_that_nothing_is_missing(disks: list[Path]) -> None:
+    """The state of the one that is behind, and the log of the other. Two copies of one node are no majority."""
+    assert (VALUES, "") == recovered(disks[2], disks[0])
+    assert "perhaps" in recovered(disks[2], shutil.copytree(disks[2], disks[2].with_name("twin")))[1]
+
+
+def test_logs_that_are_damaged_at_different_entries_fill_each_other(disks: list[Path]) -> None:
+    """Neither has an unbroken log, or the list of shards."""
+    for disk in disks:
+        (disk / "directory.json").unlink()
+    damage(disks[0], "log/*.wal", VALUES[2])
+    damage(disks[1], "log/*.wal", VALUES[4])
+    assert (VALUES, "") == recovered(*disks[:2])
+
+
+def test_entry_that_is_damaged_everywhere_ends_the_shard(disks: list[Path]) -> None:
+    """The loss is reported. A state that has applied the entry bridges it, unless that is damaged too."""
+    for disk in disks:
+        damage(disk, "log/*.wal", VALUES[3])
+    assert (VALUES, "") == recovered(*disks)
+    damage(disks[2], "replicas/*/live/data.mdb", VALUES[0])
+    values, missing = recovered(*disks)
+    assert VALUES[:3] == values
+    assert "no survivor has the next entry intact; the log went up to entry" in missing
+
+
+def test_directory_that_forgot_gives_its_data_but_proves_nothing(disks: list[Path]) -> None:
+    """One without hard state, and a known copy that was set aside."""
+    for path in disks[0].glob("log/hard_state.*"):
+        path.unlink()
+    Lives(OsDisk(), str(disks[1])).renounce("an old copy")
+    set_aside(OsDisk(), str(disks[1]))
+    assert "set-aside/1 holds older data" in run(*disks, "--dry-run").stdout
+    for forgetful in (disks[0], disks[1] / "set-aside/1"):
+        values, missing = recovered(disks[2], forgetful)
+        assert (VALUES, True) == (values, bool(missing))
+
+
+def test_state_is_enough_and_a_log_is_not(disks: list[Path]) -> None:
+    """A shard without any state is reported as lost."""
+    shutil.rmtree(disks[2] / "log")
+    assert VALUES[:EARLY] == recovered(disks[2])[0]
+    for path in disks[0].glob("replicas/*/checkpoints/*/state"):
+        path.unlink()
+    assert "all its keys" in run(disks[0], "--dry-run").stdout
+
+
+def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
+    """In a dry run, without the cluster's id, from two clusters, or while a node runs."""
+    to = ("--to", tmp_path / "backup")
+    assert Exit.OK == run(disks[0], *to, "--dry-run").exit_code
+    assert Exit.PRECONDITION == run(disks[0], *to, typed="yes").exit_code
+    Lives(OsDisk(), str(disks[1]), realm="staging").begin(0, 0)
+    assert "different clusters" in run(*disks, *to).stderr
+    lock = OsDisk().open(f"{disks[0]}/lock")
+    assert lock.lock()
+    assert "a node is running" in run(disks[0], *to).stderr
+    lock.close()
+    assert not to[1].exists()
+
+
+def test_log_of_another_node_costs_only_that_log(disks: list[Path]) -> None:
+    """Files get mixed up when they are copied to one machine."""
+    shutil.copytree(disks[0] / "log", disks[2] / "log", dirs_exist_ok=True)
+    assert VALUES[:EARLY] == recovered(disks[2])[0]

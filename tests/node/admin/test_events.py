@@ -1,0 +1,146 @@
+"""Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
+
+from raftcache.node.admin.event_replication import EventCopies, keepers
+from raftcache.node.status import cluster_info, local_status
+from raftcache.shard.rpc.kinds import KIND_KEEP_EVENTS
+from raftcache.telemetry.events import LIMIT_MAX, Event, EventFilter
+from raftcache.telemetry.journal import BYTES_MAX, Journal
+from raftcache.telemetry.problem_times import Onsets
+from tests.framework.nodes.cluster import CATALOG, SHARD, Call, Node, Nodes, administer
+
+
+class Journals:
+    """Four nodes with journals; three of them are keepers."""
+
+    def __init__(self, bytes_max: int = BYTES_MAX) -> None:
+        self.nodes = Nodes(4, init=False)
+        kept = keepers(self.nodes.init(1))
+        self.keepers = [self.nodes[node] for node in kept]
+        (self.other,) = set(self.nodes) - set(self.keepers)
+        self.of: dict[Node, Journal] = {}
+        self._copies: dict[Node, EventCopies] = {}
+        for node in self.nodes:
+            self.attach(node, bytes_max)
+
+    def attach(self, node: Node, bytes_max: int = BYTES_MAX) -> None:
+        assert node.host is not None
+        self.of[node] = Journal(node.node, "n", node.clock.wall_ms, run=f"{node.node}.{node.life}", bytes_max=bytes_max)
+        self._copies[node] = EventCopies(node.host, self.of[node])
+
+    def copy(self, rounds: int = 1) -> list[Call]:
+        """Returns the requests of the last round."""
+        for _ in range(rounds):
+            before = len(self.nodes.calls)
+            for node, copies in self._copies.items():
+                if node.host is not None:
+                    copies.tick()
+            self.nodes.run()
+        return [call for call in self.nodes.calls[before:] if call.kind == KIND_KEEP_EVENTS]
+
+    def ask(self, node: Node) -> tuple[list[Event], list[str]]:
+        return administer(self.nodes, node.administration.diagnosis.events(EventFilter(limit=LIMIT_MAX)))
+
+
+def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
+    """One request carries a thousand elections to the last keeper."""
+    journals = Journals()
+    last, *lost = journals.keepers
+    for node in lost:
+        node.crash()
+    for shard in range(1000):
+        journals.of[journals.other].record("leader_elected", {"shard": shard})
+    assert 1 == len(journals.copy())
+    journals.other.crash()
+    events, silent = journals.ask(last)
+    assert (list(range(1000)), 3) == ([shard for event in events for shard in event.shards], len(silent))
+
+
+def test_events_outlive_all_who_first_kept_them() -> None:
+    """A keeper that comes back empty gets the history from the others, and nothing is listed twice."""
+    journals = Journals()
+    journals.of[journals.other].record("damage_found", {})
+    journals.copy(3)
+    journals.other.crash()
+    for node in journals.keepers:
+        node.crash()
+        node.start()
+        journals.attach(node)
+        journals.of[node].record("node_started", {})
+        journals.copy(4)
+    assert ["damage_found", *3 * ["node_started"]] == sorted(event.name for event in journals.ask(node)[0])
+
+
+def test_a_page_that_gets_lost_is_sent_again() -> None:
+    """One is on its way at a time."""
+    journals = Journals()
+    journals.nodes.hold_calls = lambda call: call.kind == KIND_KEEP_EVENTS
+    journals.of[journals.other].record("disk_low", {})
+    assert [3, 0] == [len(journals.copy()), len(journals.copy())]
+    journals.nodes.hold_calls = lambda call: False
+    journals.nodes.tick(21)
+    journals.copy()
+    assert [1, 1, 1] == [len(journals.of[node].lines()) for node in journals.keepers]
+
+
+def test_full_journals_come_to_rest() -> None:
+    """What one has dropped does not go round for ever."""
+    journals = Journals(bytes_max=2000)
+    for number in range(20):
+        for node, journal in journals.of.items():
+            node.clock.advance_ms(1)
+            journal.record(
+                ("disk_low", "disk_slow", "state_lost")[number * node.node % 3], {"reason": "x" * number * 7}
+            )
+        assert journals.copy()
+    assert [] == journals.copy(6)
+
+
+def test_elections_say_why() -> None:
+    """A start, a hand-over and a partition, from both sides."""
+    nodes = Nodes(3)
+
+    def reasons(node: Node, name: str) -> list[object]:
+        return [fields["reason"] for fields in node.observer.of(name) if fields["shard"] == SHARD]
+
+    first = nodes.lead()
+    assert ["no leader was heard since this replica started"] == reasons(first, "leader_elected")
+    administer(nodes, first.administration.transfer_leader(SHARD, None))
+    second = nodes.lead()
+    assert ["an operator asked"] == reasons(first, "leader_handing_over")
+    assert [] == reasons(first, "leader_stepped_down")
+    assert [f"n{first.node} handed over"] == reasons(second, "leader_elected")
+    nodes.isolate(second)
+    nodes.until(lambda: bool(reasons(second, "leader_stepped_down")), "the leader to give up")
+    assert ["no majority answered"] == reasons(second, "leader_stepped_down")
+    assert f"the leader on n{second.node} fell silent" == reasons(nodes.lead(), "leader_elected")[-1]
+
+
+def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> None:
+    """A busy node reads the request for its vote and the new leader's first entry in one turn."""
+    nodes = Nodes(3)
+    nodes.make_leader(nodes[1])
+    nodes.until(nodes.level, "the first entry")
+    nodes[2].replica().known_role = nodes[1].replica().raft.role
+    nodes.put(nodes[1], b"k")
+    nodes.run()
+    assert [] == nodes[2].observer.of("leader_stepped_down")
+
+
+def test_a_problem_dates_from_its_latest_beginning() -> None:
+    """Not from an earlier time that has ended, and not from the question."""
+    nodes = Nodes(3)
+    nodes.lead(CATALOG)
+    node = nodes.lead()
+    onsets = Onsets(node.clock.wall_ms)
+    node.observer.event = lambda name, **fields: onsets.record(name, fields)  # type: ignore[method-assign]
+    for node.memory_free in (0, 1 << 40, 0):
+        nodes.tick()
+    began_ms = node.clock.wall_ms()
+    nodes.isolate(node)
+    nodes.tick(60)
+    answer = local_status(node.engine, version="", build="") | {"since": onsets.since_ms, "notices": ["b'key' is odd"]}
+    found = {each.code: each for each in cluster_info(node.engine.directory, {node.node: answer}).findings}
+    assert began_ms == found["memory_full"].since_ms
+    assert began_ms < found["quorum_lost"].since_ms <= began_ms + 4000
+    assert "quorum-lost.md" in found["quorum_lost"].advice
+    assert found["node_notice"].text.endswith("<hidden> is odd")

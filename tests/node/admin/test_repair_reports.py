@@ -1,0 +1,106 @@
+"""`node join` and `status` say what has happened to a node, and what the cluster does about it."""
+
+import pytest
+
+from raftcache.catalog.jobs import Drain, Label
+from raftcache.errors import PreconditionFailed
+from raftcache.node.admin.findings import Finding
+from tests.controller.balancer.test_balancer import cluster, configure, planned
+from tests.controller.test_node_replacement import empty_node
+from tests.framework.nodes.cluster import SHARD, Node, Nodes, administer, change, settled
+
+
+def joined(nodes: Nodes, node: Node) -> str:
+    """Returns what `node join` says about the node."""
+    return administer(nodes, nodes[1].administration.node_join(node.address)).description
+
+
+def problems(nodes: Nodes) -> list[Finding]:
+    """Returns the problems that `status` lists."""
+    return [
+        each for each in administer(nodes, nodes[1].administration.cluster()).findings if each.severity == "problem"
+    ]
+
+
+def test_join_tells_new_nodes_from_members() -> None:
+    """A node is new, then a member, then drained, and after its removal it joins again."""
+    nodes = cluster(spares=0)
+    new, asked = nodes.add(), nodes[1].administration
+    assert (
+        "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and balance begins to move its share to it after 1m (balance.after)"
+    ) == joined(nodes, new)
+    assert "node n2 (2) at 127.0.0.1:7002 is a member already; it holds 2 replicas" == joined(nodes, nodes[2])
+    administer(nodes, asked.ops.file(Drain((new.node,))))
+    assert joined(nodes, new).endswith("is a member already; it is still drained and gets no replicas")
+    administer(nodes, asked.node_remove(new.node))
+    assert " has joined again; " in joined(nodes, new)
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["it is off", "ops.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
+)
+def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
+    """The operator would wait for a balance that never comes."""
+    nodes = cluster(spares=3 if reason == "no node has more than one" else 0)
+    new = nodes.add()
+    match reason:
+        case "it is off":
+            configure(nodes, "balance off")
+        case "ops.moves-max is 0":
+            configure(nodes, "ops.moves-max 0")
+        case "its disk is full":
+            new.disk_free = 0
+        case "other nodes have a zone":
+            for number, zone in enumerate("abc", 1):
+                administer(nodes, nodes[1].administration.ops.file(Label((nodes[number].node,), {"zone": zone})))
+        case _:
+            for old in (1, 2, 3):
+                change(nodes, nodes[1], "move", nodes[old], nodes[old + 3], SHARD)
+                nodes.until(lambda: settled(nodes, nodes[1]), "the move")
+    assert f"has joined; balance gives it no replicas, because {reason}" in joined(nodes, new)
+
+
+def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
+    """Neither advises to rename the new node or to start the old one, even before the cluster has noticed the new node."""
+    nodes = cluster("ops.moves-max 0", spares=0)
+    new = empty_node(nodes, at=nodes[3])
+    assert joined(nodes, new).endswith("has joined; it is being filled by op 1 (replace n3.3 by n3)")
+    nodes.lead()
+    assert [
+        (
+            "lost_node_leaving",
+            "node n3.3 (3) does not answer; op 1 (replace n3.3 by n3) has 2 of its replicas left to rebuild",
+        )
+    ] == [(each.code, each.text) for each in problems(nodes)]
+    configure(nodes, "ops.moves-max 4")
+    nodes.until(lambda: not problems(nodes), "the refill")
+
+
+def test_join_points_to_replace_for_a_members_name_at_another_address() -> None:
+    """The node was probably set up to replace that member."""
+    nodes = cluster(spares=0)
+    new = empty_node(nodes)
+    with pytest.raises(PreconditionFailed, match=f"raftcache node replace n3 {new.address}"):
+        joined(nodes, new)
+
+
+def test_join_and_status_report_another_name_at_a_members_address() -> None:
+    """The cluster does not fill such a node by itself."""
+    nodes = cluster(spares=0)
+    new = empty_node(nodes, name="other", at=nodes[3])
+    assert problems(nodes)[0].text.endswith(f"a node that is not this member answers at {new.address}")
+    assert f"`raftcache node replace n3 {new.address}`" in joined(nodes, new)
+
+
+def test_status_follows_the_healing_of_a_dead_node() -> None:
+    """It says that the replicas are being rebuilt, and later that they were."""
+    nodes = cluster("heal.after 1s", "balance off", "ops.moves-max 0")
+    nodes[3].crash()
+    nodes.until(lambda: bool(planned(nodes)), "healing to begin")
+    assert (
+        "node n3 (3) does not answer; its replicas are being rebuilt on other nodes (2 left)" == problems(nodes)[0].text
+    )
+    configure(nodes, "ops.moves-max 4")
+    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "healing to end")
+    assert "its replicas were rebuilt on other nodes: `raftcache node remove n3`" in problems(nodes)[0].text

@@ -1,1 +1,0 @@
-"""The leaves of the Raft core, each alone, against naive twins and models."""

@@ -1,0 +1,100 @@
+"""The memory limit, from files laid out as the kernel's are, and the buffers that follow from it."""
+
+import errno
+import mmap
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.config.load import load
+from raftcache.config.quantities import GIB, MIB
+from raftcache.config.settings import Config
+from raftcache.config.validation import check
+from raftcache.server.settings import fitted
+from raftcache.server.system.memory import Memory
+from tests.framework.fakes.clock import ManualClock
+
+V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw,nsdelegate"
+UNLIMITED = 9223372036854771712
+
+
+def process(path: Path, cgroup: str, root: str, system: str, files: dict[str, object]) -> Path:
+    """A process with 100 MiB of its own, and 900 MiB of mapped files."""
+    pages = MIB // mmap.PAGESIZE
+    files = {f"mount/{name}": text for name, text in files.items()} | {
+        "statm": f"9999999 {1000 * pages} {900 * pages} 1 0 1 0",
+        "cgroup": cgroup,
+        "mountinfo": f"1 0 8:1 / / rw - ext4 /dev/sda rw\n2 1 0:9 {root} {path}/mount rw shared:4 - {system}",
+    }
+    for name, text in files.items():
+        (path / name).parent.mkdir(parents=True, exist_ok=True)
+        (path / name).write_text(f"{text}\n")
+    return path
+
+
+LAYOUTS = {
+    "2, container": ("0::/", "/", V2, {"memory.max": 300 * MIB, "memory.high": "max"}),
+    "2, parent": ("0::/a/b", "/", V2, {"a/b/memory.max": "max", "a/memory.max": 300 * MIB}),
+    "2, high": ("0::/a", "/", V2, {"a/memory.max": GIB, "a/memory.high": 300 * MIB}),
+    "1, container": ("4:memory:/docker/x\n1:cpu:/\n0::/", "/docker/x", V1, {"memory.limit_in_bytes": 300 * MIB}),
+    "1, parent": (
+        "4:memory:/a/b",
+        "/",
+        V1,
+        {"a/b/memory.limit_in_bytes": UNLIMITED, "a/memory.limit_in_bytes": 300 * MIB},
+    ),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_limit_is_the_least_of_setting_and_cgroups(tmp_path: Path, layout: str) -> None:
+    """Mapped files do not count."""
+    files = process(tmp_path, *LAYOUTS[layout])
+    memories = [Memory(setting, ManualClock(), files) for setting in (0, GIB, 256 * MIB)]
+    found = [(each.limit_bytes // MIB, each.free_bytes() // MIB) for each in memories]
+    assert [(300, 200), (300, 200), (256, 156)] == found
+
+
+@pytest.mark.parametrize(("layout", "taken"), [("2, container", "anon"), ("1, container", "total_rss")])
+def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: str, taken: str) -> None:
+    """Within a second."""
+    clock = ManualClock()
+    memory = Memory(0, clock, process(tmp_path, *LAYOUTS[layout]))
+    (tmp_path / "mount/memory.stat").write_text(f"{taken} {250 * MIB}\nfile {50 * MIB}\ntotal_cache {50 * MIB}\n")
+    clock.advance_ns(NS_PER_SECOND)
+    assert 50 * MIB == memory.free_bytes()
+
+
+def test_files_that_are_missing_set_no_limit(tmp_path: Path) -> None:
+    """A sandbox may hide them."""
+    assert 256 * MIB == Memory(256 * MIB, ManualClock(), tmp_path).free_bytes()
+
+
+def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
+    """A flood of connections takes both descriptors and memory."""
+    clock = ManualClock()
+    memory = Memory(0, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    clock.advance_ns(NS_PER_SECOND)
+    with patch.object(Path, "read_bytes", side_effect=OSError(errno.EMFILE, "too many")):
+        assert (200 * MIB, 300 * MIB) == (memory.free_bytes(), memory.limit_bytes)
+    assert 200 * MIB == memory.free_bytes()
+
+
+def test_allocations_of_this_process_are_seen() -> None:
+    """With the kernel's own files."""
+    memory = Memory(0, ManualClock())
+    before = memory.free_bytes()
+    with mmap.mmap(-1, 64 * MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
+        assert memory.free_bytes() < before - 32 * MIB
+
+
+def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
+    """From 4 GiB on nothing does."""
+    assert load(flags={"limits.memory_bytes_max": 4 * GIB}) == fitted(Config(), 4 * GIB)
+    small = fitted(load(flags={"storage.memtable_bytes": 40 * MIB}), 256 * MIB)
+    assert (40 * MIB, 16 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)
+    check(small)
+    assert 64 * MIB == fitted(load(flags={"storage.memtable_bytes": GIB}), 256 * MIB).storage.memtable_bytes
+    check(fitted(load(flags={"limits.batch_reply_bytes_max": 64 * MIB}), 256 * MIB))

@@ -1,0 +1,46 @@
+"""How many files a process may open, and whose they are."""
+
+import resource
+
+import pytest
+
+from raftcache.gateway import listener
+from raftcache.net import tls_server
+from raftcache.server.http import server
+from raftcache.server.system import open_files
+from raftcache.transport import inbound
+from raftcache.transport.local_node import PeerSettings
+
+
+@pytest.mark.parametrize(
+    ("hard", "expected"), [(1024, 1024), (524_288, 524_288), (resource.RLIM_INFINITY, 1 << 30)], ids=str
+)
+def test_the_limit_is_raised_as_far_as_it_may(monkeypatch: pytest.MonkeyPatch, hard: int, expected: int) -> None:
+    """1,024 is what a login shell or a supervisor gives; more is there for who asks."""
+    limits = (1024, hard)
+
+    def set_limits(_: int, asked: tuple[int, int]) -> None:
+        nonlocal limits
+        limits = asked
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
+    monkeypatch.setattr(resource, "setrlimit", set_limits)
+    assert expected == open_files.raise_limit()
+    assert (hard, hard) == limits
+
+
+def test_clients_leave_files_for_the_node_other_nodes_and_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At their limits all together; of few files clients get half, also beside many shards."""
+    used = 24
+    monkeypatch.setattr("os.open", lambda *_: used)
+    monkeypatch.setattr("os.close", lambda _: None)
+    assert [547, 61_088] == [open_files.for_clients(limit) for limit in (1024, 65_536)]
+    used = 924
+    assert 974 == open_files.for_clients(1024)
+
+
+def test_connections_of_others_are_counted() -> None:
+    """What is kept for them is the sum of their own limits."""
+    handshakes = listener.TLS_HANDSHAKES_MAX + inbound.TLS_HANDSHAKES_MAX
+    tls_files = 2 * handshakes + 2 * tls_server.WAITING_MAX
+    assert PeerSettings().accepted_max + server.CONNECTIONS_MAX + tls_files == open_files.OTHERS_MAX

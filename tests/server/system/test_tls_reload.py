@@ -1,0 +1,123 @@
+"""Renewed certificates are taken up while a node runs, useless ones are not, and what ends soon is said in time."""
+
+import asyncio
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from raftcache.clock import SystemClock
+from raftcache.config.settings import Tls
+from raftcache.server.system import tls_reload
+from raftcache.server.system.dev_ca import create_authority, issue_node
+from raftcache.server.system.tls_reload import Certificates
+from tests.framework.fakes.clock import ManualClock
+
+PATIENCE_S = 60
+DAY_MS = 24 * 3600 * 1000
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """An authority with one node."""
+    create_authority(tmp_path)
+    issue_node(tmp_path, "n", days=50)
+    return tmp_path
+
+
+def settings(directory: Path) -> Tls:
+    """Both ports with the node's certificate."""
+    pair, authority = (str(directory / "node-n.crt"), str(directory / "node-n.key")), str(directory / "ca.crt")
+    return Tls(*pair, authority, *pair, authority)
+
+
+class Watched:
+    """Certificates that are watched, and what they report."""
+
+    def __init__(self, directory: Path) -> None:
+        self.certificates = Certificates(settings(directory), SystemClock())
+        self.reports: asyncio.Queue[tuple[str, dict[str, object]]] = asyncio.Queue()
+        self.renewed = 0
+        self.certificates.watch(self._on_renewed, lambda name, **fields: self.reports.put_nowait((name, fields)))
+
+    def _on_renewed(self) -> None:
+        self.renewed += 1
+
+    async def until(self, name: str) -> dict[str, object]:
+        """Waits for such a report, and returns its fields. Others may come before, as files are written one after the other."""
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                reported, fields = await self.reports.get()
+                if reported == name:
+                    return fields
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files are looked at all the time."""
+    monkeypatch.setattr(tls_reload, "LOOK_SECONDS", 0.01)
+
+
+async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Path) -> None:
+    """A key without its certificate changes nothing but the log; the pair counts as soon as it is whole."""
+    watched = Watched(directory)
+    before, key = watched.certificates.client, (directory / "node-n.key").read_bytes()
+    issue_node(directory, "n", days=50, force=True)
+    new_key = (directory / "node-n.key").read_bytes()
+    await watched.until("certificates_read")
+    assert 1 == watched.renewed
+    renewed = watched.certificates.client
+    assert renewed is not None
+    assert before != renewed
+    assert new_key == renewed.private_key
+
+    (directory / "node-n.key").write_bytes(key)
+    assert "is not the key of" in str((await watched.until("certificates_unusable"))["reason"])
+    assert renewed is watched.certificates.client
+
+    (directory / "node-n.key").write_bytes(new_key)
+    await watched.until("certificates_read")
+    watched.certificates.stop()
+
+
+async def test_files_are_read_when_asked_though_they_are_the_same(directory: Path) -> None:
+    """SIGHUP is answered with a line, so that operators know that it was heard."""
+    watched = Watched(directory)
+    watched.certificates.reload()
+    assert {"client_expires", "peer_expires"} == set(await watched.until("certificates_read"))
+    watched.certificates.stop()
+
+
+async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node runs for months: it is not enough to look at its start."""
+    monkeypatch.setattr(tls_reload, "LOOKS_PER_REMINDER", 2)
+    watched = Watched(directory)
+    watched.certificates._clock = ManualClock(wall_ms=SystemClock().wall_ms() + 45 * DAY_MS)
+    for _ in range(2):
+        assert "expires in" in str((await watched.until("certificate_expires"))["reason"])
+    watched.certificates.stop()
+
+
+@pytest.mark.parametrize(
+    ("days", "words"), [(0, ""), (39, ""), (41, "expires in 8 days"), (49.5, "expires today"), (51, "has expired")]
+)
+def test_operators_hear_of_an_end_weeks_before(directory: Path, days: float, words: str) -> None:
+    """In the last fifth of a certificate's life, with its file, and once though both ports show it."""
+    clock = ManualClock(wall_ms=SystemClock().wall_ms() + int(days * DAY_MS))
+    notices = Certificates(settings(directory), clock).notices()
+    found = notices["problems" if words == "has expired" else "notices"]
+    assert (1 if words else 0) == len(found) == sum(map(len, notices.values()))
+    for notice in found:
+        assert words in notice
+        assert str(directory / "node-n.crt") in notice
+
+
+def test_an_authority_that_ends_first_is_what_counts(directory: Path) -> None:
+    """Certificates end with it at the latest: to renew them alone does not help."""
+    create_authority(directory, days=20, force=True)
+    issue_node(directory, "n", days=50, force=True)
+    expiries = Certificates(settings(directory), SystemClock()).expiries
+    assert {"client", "peer"} == set(expiries)
+    for expiry in expiries.values():
+        assert directory / "ca.crt" == expiry.path
+        assert timedelta(days=21) > expiry.ends - expiry.begins

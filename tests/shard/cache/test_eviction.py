@@ -1,0 +1,324 @@
+"""Which keys a cluster evicts, when, and what it remembers across leaders and restarts."""
+
+import pytest
+
+from benchmarks.features.hit_ratios import POINTS_MAX, measure
+from raftcache.errors import QuotaExceeded
+from raftcache.shard.cache import eviction, eviction_warmup
+from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, LEADER_KEYS_PER_TICK, MESSAGES_IN_FLIGHT_MAX
+from raftcache.shard.rpc.kinds import KIND_RANKING, KIND_READS
+from raftcache.statemachine.model.limits import CEILINGS
+from raftcache.statemachine.operations import (
+    Delete,
+    Evict,
+    Get,
+    GrantLease,
+    Put,
+    PutManyResult,
+    Transaction,
+    WriteResult,
+)
+from tests.framework.eviction.cache import CACHE, Cache, table_of
+from tests.framework.nodes.cluster import SHARD, Node, Nodes
+
+by_use = pytest.mark.parametrize("policy", ["lru", "lfu"])
+
+
+def named(prefix: str, count: int) -> list[bytes]:
+    return [f"{prefix}{number:05}".encode() for number in range(count)]
+
+
+HOT, COLD, NEW = named("hot", 20), named("cold", 80), named("new", 50)
+
+
+def full_cache(policy: str) -> Cache:
+    """By their writes alone, the hot keys are the first to go."""
+    cache = Cache(Nodes(3), policy, keys_max=100)
+    cache.put(HOT + COLD)
+    cache.nodes.tick(3)
+    return cache
+
+
+def follower(cache: Cache) -> Node:
+    return next(node for node in cache.nodes if node is not cache.nodes.lead())
+
+
+def hot_survivors(cache: Cache) -> list[bytes]:
+    """After half of the cache was replaced."""
+    cache.put(NEW * 3)
+    cache.nodes.tick(3)
+    assert (100, True) == (cache.table.usage[CACHE].keys, cache.nodes.level())
+    return cache.held(HOT)
+
+
+@by_use
+def test_unused_keys_go(policy: str) -> None:
+    """The canary of the tests below: without reads no hot key survives."""
+    assert [] == hot_survivors(full_cache(policy))
+
+
+@by_use
+def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> None:
+    """The follower tells the leader."""
+    cache = full_cache(policy)
+    index = cache.nodes.lead().replica().raft.last_index
+    cache.read(HOT, stale_at=follower(cache))
+    cache.nodes.tick()
+    assert index == cache.nodes.lead().replica().raft.last_index
+    assert HOT == hot_survivors(cache)
+
+
+def test_reads_in_transactions_count() -> None:
+    """Each replica sees them in the log."""
+    cache = full_cache("lru")
+    transaction = Transaction((), (Get(HOT[0], CACHE),), namespace=CACHE)
+    asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
+    asked.request.slot = transaction.check(CEILINGS)
+    assert HOT[:1] == hot_survivors(cache)
+
+
+@pytest.mark.slow
+@by_use
+def test_a_new_leader_knows_what_was_read(policy: str) -> None:
+    """The old one crashes, and hands nothing over."""
+    cache = full_cache(policy)
+    cache.read(HOT)
+    cache.nodes.tick()
+    cache.nodes.lead().crash()
+    assert HOT == hot_survivors(cache)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@by_use
+def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each node applies the old writes again, and then copies a ranking, page by page."""
+    monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 7)
+    cache = full_cache(policy)
+    cache.read(HOT)
+    for node in cache.nodes:
+        cache.nodes.tick(6)
+        node.crash()
+        node.start()
+        cache.nodes.lead()
+    assert HOT == hot_survivors(cache)
+
+
+@pytest.mark.slow
+def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
+    """It has missed the reads, and becomes the leader."""
+    cache = full_cache("lru")
+    nodes, leader, late = cache.nodes, cache.nodes.lead(), follower(cache)
+    nodes.away(late)
+    cache.put(COLD)
+    cache.read(HOT)
+    leader.engine.checkpointing.begin(leader.replica())
+    nodes.tick(12)
+    late.start()
+    nodes.until(nodes.level, "the snapshot")
+    assert nodes.transfers
+    nodes.make_leader(late)
+    assert HOT == hot_survivors(cache)
+
+
+@pytest.mark.slow
+@by_use
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
+    """Nobody has a ranking to copy, or nobody answers."""
+    cache, keys = Cache(Nodes(3), "none"), named("k", 600)
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING and not answers
+    cache.put(keys[::-1])
+    cache.set(policy, keys_max=600)
+    cache.nodes.tick(30)
+    cache.set(policy, keys_max=300)
+    cache.nodes.tick()
+    assert (300, keys[:250], []) == (len(cache.held(keys)), cache.held(keys[:250]), cache.held(keys[360:]))
+
+
+def test_expired_keys_go_before_others() -> None:
+    """They are counted as expired, too."""
+    cache = Cache(Nodes(1), "lru", keys_max=100)
+    cache.put(HOT)
+    cache.put(COLD, ttl_ms=1)
+    cache.nodes[1].clock.advance_ns(5_000_000)
+    cache.put(NEW)
+    cache.put([b"takes the eviction along"])
+    activity = cache.table.namespaces.activity[CACHE]
+    assert (HOT, 0, 50) == (cache.held(HOT), activity.evictions, activity.expirations)
+
+
+def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
+    """Keys without a TTL stay. The refusal ends by itself."""
+    cache = Cache(Nodes(3), "ttl", keys_max=2)
+    nodes, keys = cache.nodes, [b"never", b"late", b"soon"]
+    for key, ttl_ms in zip(keys, (0, 900_000, 600_000), strict=True):
+        cache.put([key], ttl_ms=ttl_ms)
+    nodes.tick()
+    assert keys[:2] == cache.held(keys)
+    cache.put([b"a", b"b"])
+    nodes.tick()
+    refusal = nodes.ask(nodes.lead(), Put(b"c", b"v", namespace=CACHE)).result
+    assert isinstance(refusal, QuotaExceeded)
+    assert "namespace cache is limited to 2 keys, and this shard has no key left to evict" in refusal.message
+    for operation in (Put(b"a", b"", namespace=CACHE), Delete(b"a", namespace=CACHE), Put(b"c", b"", namespace=CACHE)):
+        assert isinstance(nodes.ask(nodes.lead(), operation).result, WriteResult)
+
+
+@pytest.mark.parametrize("policy", ["lru", "lfu", "ttl"])
+def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
+    """They are the oldest and expire first. The same holds after a restart, and for a victim that an entry names."""
+    cache, leased = Cache(Nodes(1), policy, keys_max=10), named("{lock}", 6)
+    nodes, node = cache.nodes, cache.nodes[1]
+    lease = nodes.ask(node, GrantLease(b"{lock}", 600_000)).result.lease
+    for key in leased:
+        nodes.ask(node, Put(key, b"v", ttl_ms=300_000, lease=lease, namespace=CACHE))
+    for keys in (HOT[:5], NEW[:1]):
+        cache.put(keys, ttl_ms=900_000)
+        nodes.ask(node, Evict(node.replica().raft.term, leased, CACHE, cache.table.revision), shard=SHARD)
+        nodes.tick(3)
+        assert (leased, 10) == (cache.held(leased), cache.table.usage[CACHE].keys)
+        node.stop()
+        node.start()
+    cache.set(policy, keys_max=5)
+    nodes.tick(3)
+    assert isinstance(nodes.ask(node, Put(b"more", b"v", namespace=CACHE)).result, QuotaExceeded)
+    assert (leased, 6) == (cache.held(leased), cache.table.usage[CACHE].keys)
+
+
+def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
+    """And no more."""
+    cache = Cache(Nodes(1), "lru", bytes_max=100_000)
+    cache.put(named("small", 1000), b"v" * 20)
+    cache.put([b"large"], b"v" * 80_000)
+    cache.nodes.tick()
+    assert [b"large"] == cache.held([b"large"])
+    assert 99_800 < cache.table.usage[CACHE].record_bytes <= 100_000
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each entry brings five times what one eviction removes. Writes wait; none is refused."""
+    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    monkeypatch.setattr(eviction, "VICTIMS_MAX", 10)
+    cache = Cache(Nodes(3, entry_commands_max=1), "lru", keys_max=100)
+    machine, held = cache.nodes.lead().replica().machine, []
+    machine.subscribe(lambda index, changes: held.append(machine.namespaces.usage(CACHE).keys))
+    asked = [cache.put(named(f"{number}-", 50), run=False) for number in range(30)]
+    cache.nodes.run()
+    assert all(isinstance(each.result, PutManyResult) and not each.result.refused for each in asked)
+    assert 100 + 40 < max(held) <= 100 + 40 + 2 * 50
+    assert cache.nodes.lead().engine.evictions.stalls
+
+
+@pytest.mark.interpreted
+def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peers do not answer. Other namespaces and leases would wait, too."""
+    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    cache = full_cache("none")
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING
+    cache.set("lru", keys_max=100)
+    cache.nodes.tick()
+    cache.put(NEW)
+    asked = cache.nodes.ask(cache.nodes.lead(), Put(b"other", b"v"), run=False)
+    cache.nodes.tick(2)
+    assert isinstance(asked.result, WriteResult)
+
+
+def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
+    """It would be the next victim for ever."""
+    cache = Cache(Nodes(1), "lru", bytes_max=1000)
+    transaction = Transaction((), (Put(b"k", bytes(2000), namespace=CACHE), Get(b"k", CACHE)), namespace=CACHE)
+    asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
+    asked.request.slot = transaction.check(CEILINGS)
+    cache.nodes.run()
+    assert isinstance(asked.result, QuotaExceeded)
+    assert [] == cache.table.rankings[CACHE].victims(1)
+
+
+@pytest.mark.interpreted
+def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The excess goes in small entries, and a write passes in between."""
+    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    cache = Cache(Nodes(1), "lru", keys_max=2000)
+    cache.put(named("k", 2000))
+    cache.set("lru", keys_max=10)
+    written = cache.put([b"new"]).reply
+    cache.nodes.tick()
+    assert (10, 0) == (cache.table.usage[CACHE].keys, cache.nodes[1].engine.evictions.stalls)
+    assert 10 < cache.nodes[1].replica().raft.last_index - written.index
+
+
+def test_evictions_share_entries_with_writes() -> None:
+    """A lone writer waits for no second sync."""
+    cache = full_cache("lru")
+    raft = cache.nodes.lead().replica().raft
+    index = raft.last_index
+    for key in NEW:
+        cache.put([key])
+    assert (len(NEW), 101) == (raft.last_index - index, cache.table.usage[CACHE].keys)
+
+
+def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
+    """Beside one that does, and after its policy is switched off."""
+    cache = full_cache("lru")
+    nodes = cache.nodes
+    nodes.hold_calls = lambda call: call.kind == KIND_READS
+    nodes.put(nodes.lead(), b"k")
+    nodes.get(nodes.lead(), b"k")
+    cache.set("none", keys_max=100)
+    nodes.tick(4)
+    cache.read(HOT)
+    nodes.tick()
+    assert ([], [{}] * 3) == (nodes.held, [table_of(node).rankings for node in nodes])
+
+
+def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
+    """Each tick has its share, and the leader itself counts the rest too."""
+    cache = full_cache("lru")
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
+    for _ in range(2):
+        cache.read(HOT[:1] * 2 * LEADER_KEYS_PER_TICK + HOT)
+        cache.nodes.tick()
+    assert 2 * 2 * LEADER_KEYS_PER_TICK // KEYS_PER_MESSAGE == len(cache.nodes.held)
+    assert HOT == hot_survivors(cache)
+
+
+def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
+    """They are dropped."""
+    cache = full_cache("lru")
+    cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
+    cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2), stale_at=follower(cache))
+    assert 2 * MESSAGES_IN_FLIGHT_MAX == len(cache.nodes.held)
+
+
+@pytest.mark.slow
+@by_use
+def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> None:
+    """A small cell of the table that `benchmarks.features.hit_ratios` prints."""
+    ratios = measure(policy, "zipf", 10, keys=600)
+    assert abs(ratios.ours - ratios.exact) < POINTS_MAX
+
+
+@pytest.mark.interpreted
+def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are far fewer than the slack of keys."""
+    monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)
+    cache = Cache(Nodes(1), "lru", bytes_max=10_000)
+    cache.put(HOT, bytes(1000))
+    cache.nodes.tick()
+    assert cache.nodes[1].engine.evictions.stalls
+
+
+def test_a_copied_ranking_takes_no_key_with_a_lease() -> None:
+    """A peer that lags may still name it. It would be the next victim for ever."""
+    cache = Cache(Nodes(3), "lru", keys_max=10)
+    nodes, late = cache.nodes, follower(cache)
+    lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease
+    nodes.ask(nodes.lead(), Put(b"k", b"v", lease=lease, namespace=CACHE))
+    nodes.tick(2)
+    cache.table.rankings[CACHE].written(b"k")
+    table_of(late).rankings.clear()
+    nodes.tick(2)
+    assert [] == table_of(late).rankings[CACHE].victims(1)

@@ -1,0 +1,401 @@
+"""Keys with a TTL in a cluster: never early, never back, and on time whatever happens to leaders and wall clocks."""
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
+from raftcache.shard.request import Consistency
+from raftcache.shard.rpc.kinds import KIND_TIME
+from raftcache.statemachine.operations import Get, GetResult, Put, PutMany, TimeToLive, TtlKind
+from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes
+
+KEY = b"k"
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+WEEK_MS = 7 * DAY_MS
+
+
+@pytest.fixture
+def nodes() -> Nodes:
+    """Led by node 1."""
+    nodes = Nodes(3)
+    for node in nodes:
+        node.clock.jump_wall_ms(1_800_000_000_000 - node.clock.wall_ms())
+    nodes.make_leader(nodes[3])
+    nodes.make_leader(nodes[1])
+    return nodes
+
+
+def put(nodes: Nodes, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
+    """Returns when."""
+    asked = nodes.ask(nodes.lead(), Put(KEY, b"v", ttl_ms=ttl_ms, ttl_kind=kind))
+    nodes.until(lambda: bool(asked.replies), "the put")
+    assert not isinstance(asked.result, Exception), asked.result
+    return now_ms(nodes)
+
+
+def now_ms(nodes: Nodes) -> int:
+    return nodes[1].clock.monotonic_ns() // 1_000_000
+
+
+def advance(nodes: Nodes, ms: int) -> None:
+    """Without a tick."""
+    for node in nodes:
+        node.clock.advance_ms(ms)
+
+
+def left_ms(nodes: Nodes, asked: Asked | None = None) -> int | None:
+    asked = asked or nodes.ask(nodes.lead(), TimeToLive(KEY))
+    nodes.until(lambda: bool(asked.replies), "the read")
+    assert isinstance(asked.result, GetResult), asked.result
+    return asked.result.entry and asked.result.entry.ttl_ms
+
+
+def late_ms(nodes: Nodes, ends_ms: int) -> int:
+    """By how much the key will outlive `ends_ms`; negative: it expires early."""
+    return (left_ms(nodes) or 0) + now_ms(nodes) - ends_ms
+
+
+def records(node: Node) -> int:
+    machine = node.replica().machine
+    assert machine is not None
+    return machine.record_count
+
+
+def test_read_of_a_due_key_waits_for_the_log(nodes: Nodes) -> None:
+    """Only the leader's clock has reached the time: without the entry, the next leader would bring the key back."""
+    put(nodes, 50)
+    nodes[1].clock.advance_ms(49)
+    last = nodes[1].replica().raft.last_index
+    assert (1, last) == (left_ms(nodes), nodes[1].replica().raft.last_index)
+    nodes[1].clock.advance_ms(1)
+    assert (None, last + 1) == (left_ms(nodes), nodes[1].replica().raft.last_index)
+    nodes.make_leader(nodes[2])
+    assert left_ms(nodes) is None
+
+
+def test_idle_shard_keeps_time_while_leaders_crash(nodes: Nodes) -> None:
+    """Every node restarts, and every wall clock is wrong."""
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for _ in range(6):
+        nodes.tick(45)
+        leader = nodes.lead()
+        leader.crash()
+        leader.clock.jump_wall_ms(DAY_MS)
+        leader.start()
+        assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_restarted_leader_takes_the_time_from_who_stayed(nodes: Nodes) -> None:
+    """Its own estimate lacks the time since the last entry."""
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    nodes.tick(50)
+    nodes[2].crash()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+@pytest.mark.parametrize(
+    ("set_ms", "late"),
+    [
+        ((0, 0, 0), 0),
+        ((DAY_MS, 0, 0), 0),
+        ((0, -DAY_MS, 0), 0),
+        ((DAY_MS, DAY_MS, 0), -DAY_MS),
+        ((-DAY_MS, -DAY_MS, 0), HOUR_MS),
+    ],
+    ids=["right", "one ahead", "one back", "majority ahead", "majority back"],
+)
+@pytest.mark.parametrize("end", [Node.crash, Node.stop])
+def test_outage_of_all_counts_by_the_median_wall_clock(nodes: Nodes, end, set_ms: tuple[int, ...], late: int) -> None:  # type: ignore[no-untyped-def]
+    """The table in docs/using/expiry.md."""
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    for node, difference_ms in zip(nodes, set_ms, strict=True):
+        end(node)
+        node.clock.jump_wall_ms(difference_ms)
+    advance(nodes, HOUR_MS)
+    for node in nodes:
+        node.start()
+    assert late <= late_ms(nodes, ends_ms) <= late + 3_000
+
+
+@pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
+@pytest.mark.parametrize("two_before", [False, True])
+def test_one_wrong_clock_of_two_expires_nothing_early(nodes: Nodes, wrong_ms: int, two_before: bool) -> None:
+    """With the third node away before or after the outage, nobody can tell which of the two is right."""
+    nodes[2].clock.jump_wall_ms(wrong_ms)
+    if two_before:
+        nodes[3].crash()
+    nodes.make_leader(nodes[2])
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    for node in list(nodes)[: 2 if two_before else 3]:
+        node.crash()
+    for node in list(nodes)[: 3 if two_before else 2]:
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 3_000
+
+
+def test_time_of_day_is_the_majoritys(nodes: Nodes) -> None:
+    """Not the leader's own."""
+    nodes[2].clock.jump_wall_ms(DAY_MS)
+    nodes.make_leader(nodes[2])
+    ends_ms = now_ms(nodes) + HOUR_MS
+    put(nodes, nodes[1].clock.wall_ms() + HOUR_MS, TtlKind.UNTIL)
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_leader_asks_for_the_time_until_it_is_told(nodes: Nodes) -> None:
+    """Its writes wait meanwhile."""
+    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    asked = nodes.put(nodes.make_leader(nodes[2]), KEY)
+    nodes.tick(3)
+    assert not asked.replies
+    nodes.hold_calls = lambda call: False
+    nodes.until(lambda: bool(asked.replies), "the put", ticks=15)
+    assert 0 == left_ms(nodes)
+
+
+@pytest.mark.parametrize("consistency", Consistency)
+def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: Nodes, consistency: Consistency) -> None:
+    """None while 0.9 of it is left, one for all who ask at the same time; the next leader knows of it."""
+    put(nodes, 5_000, TtlKind.SLIDING)
+    raft = nodes[1].replica().raft
+    nodes.tick(5)
+    last = raft.last_index
+    assert (4_500, last) == (left_ms(nodes, nodes.get(nodes[2], KEY, consistency=consistency)), raft.last_index)
+    nodes.tick()
+    assert (4_400, last) == (left_ms(nodes), raft.last_index)
+    reads = [nodes.get(nodes[2], KEY, consistency=consistency, run=False) for _ in range(20)]
+    nodes.run()
+    ends_ms = now_ms(nodes) + 5_000
+    assert ({5_000}, last + 1) == ({left_ms(nodes, read) for read in reads}, raft.last_index)
+    nodes[1].crash()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_stale_read_goes_by_shard_time(nodes: Nodes) -> None:
+    """Carried on by a replica that is cut off, whatever its wall clock says."""
+    put(nodes, 1_000)
+    nodes.tick(3)
+    nodes.isolate(nodes[3])
+    nodes[3].clock.jump_wall_ms(DAY_MS)
+    assert 700 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+    nodes.tick(7)
+    assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE)) is None
+
+
+def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: Nodes) -> None:
+    """One that is young enough answers by itself."""
+    nodes.tick(3)
+    nodes.isolate(nodes[3])
+    put(nodes, HOUR_MS)
+    nodes.tick(5)
+    nodes.heal()
+    old, new = (nodes.ask(nodes[3], Get(KEY, max_age_ms=ms), consistency=Consistency.STALE) for ms in (2_000, 300))
+    assert left_ms(nodes, old) is None
+    assert left_ms(nodes, new) is not None
+
+
+@pytest.mark.slow
+def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -> None:
+    """By a leader that has restarted since they were written, and has collected its index from the records."""
+    keys = [b"%d" % number for number in range(4 * REMOVALS_PER_TICK)]
+    nodes.ask(nodes[1], PutMany(keys, keys, 5_000), shard=SHARD)
+    nodes.tick(3)
+    nodes[2].stop()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    nodes.until(lambda: records(nodes[2]) < len(keys), "the first removals")
+    assert len(keys) - REMOVALS_PER_TICK == records(nodes[2])
+    nodes.until(lambda: not any(map(records, nodes)), "all to be removed", ticks=8)
+
+
+@pytest.mark.slow
+def test_removal_keeps_up_with_clients(nodes: Nodes) -> None:
+    """They create keys faster than the base rate removes them."""
+    for round_ in range(6):
+        keys = [b"%d.%d" % (round_, number) for number in range(2 * REMOVALS_PER_TICK)]
+        nodes.ask(nodes[1], PutMany(keys, keys, 1), shard=SHARD)
+        nodes.tick()
+    assert 0 == records(nodes[1])
+
+
+def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: Nodes) -> None:
+    """The last room is for elections."""
+    put(nodes, 5)
+    room = nodes[1].engine.room
+    room.refusing, room.refusing_deletes = "full", True
+    advance(nodes, 5)
+    assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
+
+
+def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
+    """The time of a new shard begins at the time of day."""
+    nodes = Nodes(3)
+    leader = nodes.lead()
+    assert 0 == late_ms(nodes, put(nodes, HOUR_MS) + HOUR_MS)
+    machine = nodes.lead().replica().machine
+    assert machine is not None
+    assert abs(machine.clock_ms - leader.clock.wall_ms()) <= 100
+
+
+@pytest.mark.parametrize("survivor", [1, 3], ids=["a term behind", "an entry behind"])
+@pytest.mark.parametrize("set_ms", [0, DAY_MS])
+def test_outage_of_a_majority_counts_though_the_survivor_lags(nodes: Nodes, survivor: int, set_ms: int) -> None:
+    """The entries that it catches up on are an hour old. Its own count bounds what the wall clocks say."""
+    put(nodes, WEEK_MS)
+    nodes.isolate(nodes[survivor])
+    nodes.tick(40)
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    majority = [node for node in nodes if node is not nodes[survivor]]
+    for node in majority:
+        node.crash()
+        node.clock.jump_wall_ms(set_ms)
+    advance(nodes, HOUR_MS)
+    nodes.heal()
+    for node in majority:
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: Nodes) -> None:
+    """By that replica's estimate nearly all of the TTL is left."""
+    nodes.isolate(nodes[3])
+    put(nodes, 9_000, TtlKind.SLIDING)
+    nodes.tick(50)
+    nodes.heal()
+    nodes.until(nodes.level, "node 3 to catch up")
+    assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+    assert 9_000 == left_ms(nodes)
+
+
+def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
+    """Keys with one tag lie in one shard."""
+    nodes = Nodes(1, shards=4)
+    nodes.tick(30)
+    for number in range(20):
+        nodes.ask(nodes[1], Put(b"%d" % number, b"", ttl_ms=HOUR_MS))
+    lasting = records(nodes[1])
+    keys = [b"{b}%d" % number for number in range(REMOVALS_PER_TICK)]
+    nodes.ask(nodes[1], PutMany(keys, keys, 300), shard=SHARD)
+    nodes.tick(2)
+    assert lasting + len(keys) == records(nodes[1])
+    nodes.tick()
+    assert lasting == records(nodes[1])
+
+
+def test_large_values_are_removed_a_few_at_a_time() -> None:
+    """Each replica verifies the records of an entry in one turn of its event loop."""
+    nodes = Nodes(1)
+    raft = nodes.lead().replica().raft
+    for number in range(4):
+        nodes.ask(nodes[1], Put(b"%d" % number, bytes(600_000), ttl_ms=1))
+    last = raft.last_index
+    nodes.tick()
+    assert (0, last + 4) == (records(nodes[1]), raft.last_index)
+
+
+def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes) -> None:
+    """The time that it gained before a put does not count against the key."""
+    put(nodes, HOUR_MS)
+    nodes[2].clock.advance_ms(500)
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("set_ms", [0, DAY_MS])
+def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, set_ms: int
+) -> None:
+    """Its clock ran fast before the put that it has missed. Nor do wall clocks count, while another voter has kept the time."""
+    put(nodes, HOUR_MS)
+    nodes[3].clock.advance_ms(5_000)
+    monkeypatch.setattr(nodes[3].engine, "on_messages", lambda *_: None)
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for node in nodes:
+        node.clock.jump_wall_ms(set_ms)
+    nodes[2].crash()
+    nodes[2].start()
+    nodes.make_leader(nodes[2])
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: Nodes) -> None:
+    """It catches up after an outage of all, which still counts."""
+    nodes[3].crash()
+    ends_ms = put(nodes, WEEK_MS) + WEEK_MS
+    nodes[1].crash()
+    nodes[2].crash()
+    advance(nodes, HOUR_MS)
+    nodes[2].start()
+    nodes[3].start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes: Nodes) -> None:
+    """Its stale reads count the time since."""
+    put(nodes, HOUR_MS)
+    nodes[3].crash()
+    nodes[3].start()
+    nodes.until(nodes.level, "node 3 to apply its log")
+    nodes.tick(5)
+    assert HOUR_MS - 500 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
+
+
+def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: Nodes) -> None:
+    """An idle shard has the new time of day in its log after 20 s."""
+    nodes.tick(200)  # Until leaders are balanced: a new one would ask for the time anyway.
+    ends_ms = put(nodes, HOUR_MS) + HOUR_MS
+    for node in nodes:
+        node.clock.jump_wall_ms(DAY_MS)
+    nodes.tick(201)
+    for node in nodes:
+        node.crash()
+        node.start()
+    assert 0 <= late_ms(nodes, ends_ms) <= 100
+
+
+def test_read_waits_until_the_leader_knows_the_time(nodes: Nodes) -> None:
+    """The key has expired during the outage."""
+    put(nodes, HOUR_MS)
+    for node in nodes:
+        node.crash()
+        node.clock.advance_ms(DAY_MS)
+        node.start()
+    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    asked = nodes.get(nodes.lead(), KEY)
+    nodes.hold_calls = lambda call: False
+    assert left_ms(nodes, asked) is None
+
+
+def test_puts_of_one_entry_keep_their_own_ttls(nodes: Nodes) -> None:
+    """Only neighbours with the same TTL become one command."""
+    ttls_ms = {b"a": 0, b"b": 50, b"c": 50, b"d": 0}
+    for key, ttl_ms in ttls_ms.items():
+        nodes.ask(nodes[1], Put(key, b"", ttl_ms=ttl_ms), run=False)
+    nodes.run()
+    assert ttls_ms == {key: left_ms(nodes, nodes.get(nodes[1], key)) for key in ttls_ms}
+
+
+def test_nothing_is_removed_where_the_log_has_no_room(nodes: Nodes) -> None:
+    """The last room is for elections."""
+    put(nodes, 5)
+    room = nodes[1].engine.room
+    room.refusing, room.refusing_deletes = "full", True
+    advance(nodes, 5)
+    nodes[1].engine.expiry.tick()
+    nodes.run()
+    assert 1 == records(nodes[1])
+
+
+def test_put_in_the_millisecond_of_expiry_makes_a_new_key(nodes: Nodes) -> None:
+    """A read at that time misses the old one."""
+    put(nodes, 5)
+    advance(nodes, 5)
+    put(nodes, 5)
+    result = nodes.get(nodes[1], KEY).result
+    assert isinstance(result, GetResult)
+    assert 1 == (result.entry and result.entry.version)

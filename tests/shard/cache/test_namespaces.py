@@ -1,0 +1,296 @@
+"""Namespaces on nodes in this process, from the gRPC request to the shards."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, first_namespaces
+from raftcache.controller.quota_allocator import Allotting
+from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed, RaftCacheError
+from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.grpc.kv.service import KvService
+from raftcache.gateway.grpc.server.handlers import Refusal
+from raftcache.gateway.routes import DirectoryRoutes
+from raftcache.node.admin.model import NamespaceInfo
+from raftcache.shard.request import ReplySink, Request
+from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Put, PutMany
+from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.v1 import kv_pb2, lease_pb2
+from tests.framework.gateway.memory_node import CollectingSink, call_of
+from tests.framework.nodes.cluster import CATALOG, Nodes, administer
+from tests.gateway.grpc.server.test_status import details_of
+
+FULL = "QUOTA_EXCEEDED"
+
+
+class Cluster:
+    """Three shards with the namespace `ours`, and the gateway of the node that leads the tag `{t}`."""
+
+    def __init__(self, nodes: Nodes | None = None, **settings: Any) -> None:
+        self.nodes = nodes or Nodes(3, shards=3)
+        self.hot = self.nodes.lead().engine.owner(slot_of(b"{t}"))
+        self.node = self.nodes.lead(self.hot)
+        self.requests: list[Request] = []
+        places, self._sink = self.node.engine.places, CollectingSink()
+        routes = DirectoryRoutes(lambda: places.directory, places.slot_owners, places.known_leader, places.node)
+        self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
+            self._sink
+        )
+        assert "namespace ours is created" == self.admin("create", NamespaceChange(**settings))
+
+    def submit(self, requests: list[Request], sink: ReplySink) -> None:
+        self.requests += requests
+        self.node.engine.submit(requests, sink)
+
+    def admin(self, method: str, *arguments: object) -> Any:
+        return administer(self.nodes, getattr(self.node.administration.namespaces, method)("ours", *arguments))
+
+    def info(self) -> NamespaceInfo:
+        return self.admin("describe")[0]
+
+    def keys(self) -> int:
+        return sum(share.keys for share in self.info().shares)
+
+    def call(self, method: str, **fields: object) -> Any:
+        """The response, or the reason of the refusal."""
+        token, messages = len(self._sink.answers), kv_pb2 if hasattr(kv_pb2, f"{method}Request") else lease_pb2
+        self._submit([call_of(method, getattr(messages, f"{method}Request")(**fields).SerializeToString(), token)])
+        self.nodes.run()
+        self.nodes.until(lambda: token in self._sink.answers, "the answer")
+        answer = self._sink.answers[token]
+        if isinstance(answer, Refusal):
+            return details_of(answer.details)[1]["ErrorInfo"].reason
+        return getattr(messages, f"{method}Response").FromString(answer)
+
+    def fill(self, count: int, prefix: bytes = b"{t}", session: int = 0) -> list[str]:
+        """A batch of puts; the reason of each, empty where it succeeded."""
+        puts = [{"key": b"%s%d" % (prefix, number), "value": b"v"} for number in range(count)]
+        for sequence, put in enumerate(puts if session else [], 1):
+            put["stamp"] = {"session": session, "sequence": sequence, "first_unacked": 1}
+        response = self.call("Batch", operations=[{"put": put} for put in puts], namespace="ours")
+        return [result.error.reason for result in response.results]
+
+
+def test_every_kind_of_request_stays_in_its_namespace() -> None:
+    """And gets are counted there."""
+    cluster = Cluster()
+    call = cluster.call
+    call("Put", key=b"k", value=b"default")
+    call("Transaction", then=[{"put": {"key": b"k", "value": b"ours"}}], namespace="ours")
+    gets = [{"get": {"key": b"k"}}, {"get": {"key": b"k", "namespace": "default"}}]
+    results = call("Batch", operations=gets, namespace="ours").results
+    assert [b"ours", b"default"] == [result.get.entry.value for result in results]
+    assert [b"ours"] == [entry.value for entry in call("Scan", namespace="ours").entries]
+    assert "INVALID_REQUEST" == call("Transaction", then=gets, namespace="ours")
+    token = call("DeleteRange", lo=b"a", namespace="ours").next_token
+    call("DeleteRange", lo=b"a", token=token, namespace="ours")
+    assert (b"", b"k") == (call("RandomKey", namespace="ours").key, call("RandomKey").key)
+    assert not call("Get", key=b"k", namespace="ours").HasField("entry")
+    assert (1, 1) == (cluster.info().hits, cluster.info().misses)
+
+
+def test_a_value_that_ends_like_a_namespace_names_none() -> None:
+    """The decoder by hand looks for the name at the end of a request."""
+    cluster = Cluster()
+    value = b"v" + kv_pb2.PutRequest(namespace="ours").SerializeToString()
+    cluster.call("Put", key=b"a", value=value)
+    cluster.call("Batch", operations=[{"put": {"key": b"b", "value": value}}])
+    assert [value] * 2 == [entry.value for entry in cluster.call("Scan").entries]
+
+
+@pytest.mark.parametrize("stamped", [False, True])
+def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool) -> None:
+    """The shard's share is a third of the limit at first."""
+    cluster = Cluster(keys_max=9)
+    session = cluster.call("OpenSession", key=b"{t}").session if stamped else 0
+    (share,) = [share.keys_max for share in cluster.info().shares if share.shard == cluster.hot]
+    cluster.requests.clear()
+    assert [""] * share + [FULL] * 2 == cluster.fill(share + 2, session=session)
+    assert isinstance(cluster.requests[0].operation, PutMany)
+
+
+@pytest.mark.slow
+def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The shard refuses the batch, and each put is sent again. They fill two entries, whose retries must not pass each other."""
+    cluster, large = Cluster(), bytes(600_000)
+    puts = [{"key": b"{t}k", "value": large}, {"key": b"{t}other", "value": large}, {"key": b"{t}k", "value": b"last"}]
+    with monkeypatch.context() as patch:
+        patch.setattr(Allotting, "tick", lambda self: None)
+        administer(cluster.nodes, cluster.node.administration.namespaces.create("late", NamespaceChange()))
+    for _ in range(2):
+        if puts:
+            results = cluster.call("Batch", operations=[{"put": put} for put in puts], namespace="late").results
+            assert all(result.put.succeeded or (result.error.definite and result.error.retryable) for result in results)
+            revisions = [result.put.header.revision for result in results if result.put.succeeded]
+            assert sorted(revisions) == revisions
+            puts = [put for put, result in zip(puts, results, strict=True) if not result.put.succeeded]
+            cluster.nodes.tick(10)
+    assert [] == puts
+    assert b"last" == cluster.call("Get", key=b"{t}k", namespace="late").entry.value[:5]
+
+
+@pytest.mark.slow
+def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
+    """The catalog changes its leader meanwhile. A delete then makes room in any shard."""
+    cluster = Cluster(keys_max=60)
+    for node in list(cluster.nodes) * 5:
+        assert cluster.fill(70).count("") <= 60
+        cluster.nodes.make_leader(node, CATALOG)
+        cluster.nodes.tick(10)
+    assert 60 == cluster.keys()
+    assert [FULL] == cluster.fill(1, b"{b}")
+    cluster.call("Delete", key=b"{t}0", namespace="ours")
+    cluster.nodes.until(lambda: [""] == cluster.fill(1, b"{b}"), "another shard to get the room")
+    assert [0, 1, 59] == sorted(share.keys for share in cluster.info().shares)
+
+
+def test_a_write_larger_than_any_share_gets_room() -> None:
+    """The room is kept until its client tries again."""
+    cluster = Cluster(bytes_max=100_000)
+    assert FULL == cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours")
+    cluster.nodes.tick(40)
+    assert cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours").succeeded
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
+@pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
+def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
+    """A share may be too small for one key. The second attempt finds room."""
+    cluster = Cluster(Nodes(1, shards=8), eviction=eviction, **limit)
+    by_shard = {cluster.node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(99)}
+    for count, place in enumerate((3, 4, 6), 1):
+        for _ in range(2):
+            cluster.call("Put", key=sorted(by_shard.items())[place][1], value=bytes(20_000), namespace="ours")
+            cluster.nodes.tick(12)
+        assert count == cluster.keys()
+
+
+@pytest.mark.slow
+def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
+    """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
+    cluster = Cluster(Nodes(1, shards=3), keys_max=60, eviction=Eviction.TTL)
+    for number in range(160):
+        cluster.fill(1, b"{t}%d" % number if number < 80 else b"%d" % number)
+        cluster.nodes.tick(2)
+    assert 55 <= cluster.keys() <= 60 + 3
+
+
+@pytest.mark.slow
+def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
+    """The operator is told, and overwrites go on."""
+    cluster = Cluster()
+    cluster.fill(100)
+    assert "over its limit, and refuses" in cluster.admin("change", NamespaceChange(keys_max=50))
+    assert [""] * 100 + [FULL] == cluster.fill(101)
+    assert {FULL} == set(cluster.fill(10, b"anywhere"))
+    cluster.admin("change", NamespaceChange(eviction=Eviction.LRU))
+    cluster.nodes.tick(30)
+    assert 45 <= cluster.keys() <= 50
+    assert 100 == cluster.keys() + cluster.info().evictions
+
+
+def test_expiry_clears_a_full_namespace() -> None:
+    """And is counted once, not by each replica."""
+    cluster = Cluster(keys_max=9, default_ttl_ms=500)
+    taken = cluster.fill(10).count("")
+    cluster.nodes.until(lambda: not cluster.keys(), "the keys to expire")
+    assert 0 < taken == cluster.info().expirations
+    assert [""] == cluster.fill(1, b"{t}new")
+
+
+@pytest.mark.slow
+def test_a_namespace_is_dropped_while_it_is_used() -> None:
+    """Its successor is empty, a late write reaches neither, and the next leader removes the rest, a leased key included."""
+    cluster = Cluster()
+    nodes, number = cluster.nodes, cluster.info().namespace.number
+    lease = cluster.call("GrantLease", key=b"{t}", ttl_ms=3000).lease
+    assert cluster.call("Put", key=b"{t}", lease=lease, namespace="ours").succeeded
+    for prefix in (b"{t}a", b"{t}b"):
+        cluster.fill(1000, prefix)
+    cluster.admin("drop")
+    assert cluster.node.replica(cluster.hot).machine.namespaces.leftovers()
+    nodes.make_leader(next(node for node in nodes if node is not cluster.node), cluster.hot)
+    assert ["NAMESPACE_NOT_FOUND"] == cluster.fill(1)
+    cluster.admin("create", NamespaceChange())
+    assert isinstance(nodes.ask(cluster.node, Put(b"{t}", b"late", namespace=number)).result, NamespaceNotFound)
+    assert 0 == cluster.keys()
+    nodes.until(lambda: not any(node.replica(cluster.hot).machine.record_count for node in nodes), "all records to go")
+
+
+def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
+    """Each replica reads and verifies them on its loop."""
+    cluster = Cluster(Nodes(1))
+    for key in (b"a", b"b", b"c"):
+        cluster.call("Put", key=key, value=bytes(600_000), namespace="ours")
+    table = cluster.node.replica(cluster.hot).machine.table
+    revision = table.revision
+    cluster.admin("drop")
+    cluster.nodes.tick(2)
+    assert ([], revision + 3) == (table.namespaces.leftovers(), table.revision)
+
+
+@pytest.mark.slow
+def test_a_silent_shard_holds_up_no_other() -> None:
+    """It follows when it is heard again. Without limits nodes then stop asking."""
+    cluster = Cluster(keys_max=30)
+    nodes = cluster.nodes
+    nodes.make_leader(cluster.node, CATALOG)
+    nodes.lose_answers = lambda call: call.kind == KIND_NAMESPACES
+    assert "do not know it yet" in cluster.admin("change", NamespaceChange(keys_max=0))
+    nodes.lose_answers = lambda call: False
+    assert any(share.keys_max > 30 for share in cluster.info().shares)
+    nodes.tick(30)
+    assert all(share.keys_max > 30 for share in cluster.info().shares)
+    nodes.hold_calls = lambda call: call.kind == KIND_NAMESPACES
+    nodes.tick(20)
+    assert [] == nodes.held
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "error"),
+    [
+        *[(name, {}, InvalidRequest) for name in ("", "Upper", "-a", "a b", "ä", "a\n", "a" * 65)],
+        ("a", {"eviction": Eviction.LRU}, InvalidRequest),
+        ("a", {"default_ttl_ms": 1 << 63}, InvalidRequest),
+        ("default", {"keys_max": 1}, PreconditionFailed),
+    ],
+)
+def test_what_cannot_be_a_namespace_is_refused(
+    name: str, settings: dict[str, Any], error: type[RaftCacheError]
+) -> None:
+    """Bad names, eviction without a limit, a TTL out of range, a name that is taken."""
+    with pytest.raises(error):
+        first_namespaces().with_new(name, NamespaceChange(**settings))
+
+
+def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
+    """A repeated creation succeeds even then."""
+    listed = first_namespaces()
+    for number in range(1, NAMESPACES_MAX):
+        listed = listed.with_new(f"n{number}", NamespaceChange())
+    assert listed is listed.with_new("n1", NamespaceChange())
+    with pytest.raises(PreconditionFailed, match="at most"):
+        listed.with_new("more", NamespaceChange())
+    with pytest.raises(InvalidRequest, match="cannot be dropped"):
+        listed.without(listed.named("default"))
+
+
+def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its room would be given out twice."""
+    cluster = Cluster(Nodes(1, shards=3), keys_max=60)
+    cluster.nodes.tick(4)
+    allotting, cold = cluster.node.engine.allotting, cluster.hot % 3 + 1
+    monkeypatch.setattr(allotting, "_submit", lambda requests, sink: None)
+    allotment = cluster.node.replica(cold).machine.namespaces.allotment
+    allotting._send(cold, replace(allotment, stamp=(allotment.stamp[0], allotment.stamp[1] + 1)))
+    monkeypatch.undo()
+    taken = cluster.fill(30)
+    cluster.nodes.tick(12)
+    assert taken == cluster.fill(30)

@@ -1,0 +1,234 @@
+"""A full disk stops writes, and neither votes nor leaders."""
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.ids import Index, ReplicaId, Term
+from raftcache.raft.messages import AppendReply, Entry, EntryKind, HardState, Ready, RequestVote, VoteReply
+from raftcache.shard.raft_groups.log_reserve import divided, entitled
+from raftcache.shard.rpc.kinds import KIND_WILLING
+from raftcache.shard.settings import MS
+from raftcache.statemachine.codec import adds_data, encode_batch
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Command, Delete, GetResult, OpenSession, Operation, Put, WriteResult
+from tests.framework.nodes.cluster import Call, Node, Nodes
+
+ME, PEER = ReplicaId(1), ReplicaId(2)
+
+
+def cluster() -> tuple[Nodes, Node, Node, Node]:
+    """The leader, another node, and one whose disk takes not one byte more than it has, nor its log any data of clients."""
+    nodes = Nodes(3, segment_bytes=256 << 10)
+    leader = nodes.lead()
+    other, full = (node for node in nodes if node is not leader)
+    nodes.tick(12)
+    full.disk.capacity_bytes = full.disk.used_bytes()
+    for number in range(1_000):
+        if full.engine.log.full:
+            return nodes, leader, other, full
+        assert isinstance(nodes.put(leader, b"k%d" % number, b"v" * 4000).result, WriteResult)
+        if full.engine.wal.wants_spare:
+            nodes.tick()
+    raise AssertionError("the log takes everything")
+
+
+@pytest.mark.slow
+def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
+    """Its vote passes what waits for room, and the first entry of the term gets the last of it: before, nobody may be answered."""
+    nodes, leader, other, full = cluster()
+    for number in range(5):
+        nodes.put(leader, b"last%d" % number, b"v")
+    leader.crash()
+    assert nodes.lead() in (other, full)
+    found = nodes.get(nodes.lead(), b"last4").result
+    assert isinstance(found, GetResult)
+    assert found.entry is not None
+
+
+@pytest.mark.slow
+def test_votes_need_no_room_at_all() -> None:
+    """Where even the last of it is too little, there is a leader all the same; it answers when there is room again."""
+    nodes, leader, other, full = cluster()
+    for number in range(60):
+        nodes.put(leader, b"k%d" % number, b"v" * 4000)
+    leader.crash()
+    nodes.until(other.leads, "a leader")
+    full.disk.capacity_bytes = None
+    assert isinstance(nodes.get(nodes.lead(), b"k59").result, GetResult)
+
+
+@pytest.mark.slow
+def test_what_waits_for_room_does_not_grow() -> None:
+    """It is looked through in each turn. And when there is room, the leader hears at once what it waited for."""
+    nodes, leader, other, full = cluster()
+    nodes.put(leader, b"k", b"v")
+    waiting = len(full.engine.log._group)
+    nodes.tick(300)
+    assert len(full.engine.log._group) <= waiting + 2
+    full.disk.capacity_bytes = None
+    other.crash()
+    late = nodes.put(leader, b"k")
+    nodes.until(lambda: bool(late.replies), "the write")
+    assert isinstance(late.result, WriteResult)
+
+
+def test_full_disk_with_the_longest_log_can_be_led_by() -> None:
+    """It refuses others its vote for entries that it could not write: so it writes them, and asks for votes itself."""
+    nodes, leader, other, full = cluster()
+    nodes.isolate(other)
+    nodes.put(leader, b"k", b"v")
+    nodes.isolate(leader)
+    leader.crash()
+    nodes.heal()
+    assert full is nodes.lead()
+
+
+def test_nothing_is_taken_that_no_majority_could_keep() -> None:
+    """One disk is full, another node dies: what the leader took until it knew is kept, puts are refused, deletes are not."""
+    nodes, leader, other, full = cluster()
+    full.disk_free = 0
+    nodes.tick(30)
+    assert isinstance(nodes.put(leader, b"k").result, WriteResult), "two of three have room"
+    other.crash()
+    late = nodes.put(leader, b"late", timeout_ns=60_000 * MS)
+    nodes.tick(20)
+    assert isinstance(late.result, WriteResult)
+    refused = nodes.put(leader, b"k").result
+    assert isinstance(refused, StorageFull)
+    assert f"full on n{full.node}" in refused.message
+    assert isinstance(nodes.ask(leader, Delete(b"k")).result, WriteResult)
+    full.disk_free, full.disk.capacity_bytes = 1 << 40, None
+    nodes.tick(30)
+    assert isinstance(nodes.put(leader, b"k").result, WriteResult)
+
+
+@pytest.mark.slow
+def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
+    """All disks may be full for hours. Ten times a second and shard, that took a thousand shards most of their time."""
+    nodes = Nodes(3, shards=20)
+    nodes.tick(12)
+    for node in nodes:
+        node.disk_free = 0
+    nodes.tick(20)
+    questions: list[Call] = []
+
+    def noted(call: Call) -> bool:
+        if call.kind == KIND_WILLING:
+            questions.append(call)
+        return False
+
+    nodes.hold_calls = noted
+    nodes.tick(20)
+    assert 2 * len(nodes.nodes) * (len(nodes.nodes) - 1) == len(questions), "each node asks each other once a second"
+
+
+@pytest.mark.slow
+def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
+    """The disks have had room for days; what it knew when it last led is no reason to refuse a write."""
+    nodes, leader, other, full = cluster()
+    full.disk_free = 0
+    nodes.tick(30)
+    other.crash()
+    nodes.tick(20)
+    assert isinstance(nodes.put(leader, b"k").result, StorageFull)
+    full.disk_free, full.disk.capacity_bytes = 1 << 40, None
+    other.start()
+    nodes.make_leader(other)
+    nodes.tick(30)
+    nodes.make_leader(leader)
+    assert isinstance(nodes.put(leader, b"k").result, WriteResult)
+
+
+@pytest.mark.slow
+def test_deletes_go_on_until_the_last_room_is_for_leaders() -> None:
+    """With every disk full: puts are refused, deletes are not, and in the end they are refused too, and not left to wait."""
+    nodes = Nodes(3, segment_bytes=64 << 10)
+    leader = nodes.lead()
+    nodes.tick(12)
+    for node in nodes:
+        node.disk_free, node.disk.capacity_bytes = 0, node.disk.used_bytes()
+    nodes.tick(12)
+    assert isinstance(nodes.put(leader, b"k").result, StorageFull)
+    results: list[object] = []
+    while not results or isinstance(results[-1], WriteResult):
+        results.append(nodes.ask(leader, Delete(b"k" * 400)).result)
+        if len(results) % 20 == 0:
+            nodes.tick(10)
+    assert isinstance(results[-1], StorageFull)
+    assert len(results) > 20
+    assert not leader.engine.log._group
+    leader.crash()
+    assert isinstance(nodes.get(nodes.lead(), b"k").result, GetResult)
+
+
+def test_state_is_not_stored_where_it_would_be_lost() -> None:
+    """LMDB gives the state up when a commit finds no room, and a replica without a state that cannot be rebuilt is no voter."""
+    nodes = Nodes(1, memtable_bytes=1)
+    node = nodes.lead()
+    nodes.put(node, b"before")
+    nodes.tick(30)
+    replica = node.replica()
+    node.disk_free = nodes.settings.disk_free_bytes_min // 2
+    nodes.ask(node, Delete(b"other"))
+    nodes.tick(30)
+    assert replica.machine is not None
+    assert not replica.machine.unstored_bytes, "writes are refused already; that is what the rest is for"
+    node.disk_free = 0
+    nodes.ask(node, Delete(b"before"))
+    nodes.tick(30)
+    assert replica.machine.unstored_bytes
+    node.engine.checkpointing.begin(replica)
+    assert not node.engine.checkpointing.running
+    node.disk_free = 1 << 40
+    nodes.tick(30)
+    assert not replica.machine.unstored_bytes
+
+
+def batch(*operations: Operation) -> bytes:
+    return encode_batch([Command(operation, slot_of(b"k")) for operation in operations], proposed_ms=0)
+
+
+def test_what_adds_to_the_state_is_told_by_its_first_command() -> None:
+    """Deletes are the way out of a full state, and clients make them in sessions."""
+    assert adds_data(batch(Put(b"k", b"v"), Delete(b"k")))
+    assert not adds_data(batch(Delete(b"k")))
+    assert not adds_data(batch(OpenSession()))
+
+
+def test_last_room_goes_to_what_has_no_data_of_clients() -> None:
+    """... and to what was held back before it, if it fits."""
+    replica = Nodes(1)[1].replica()
+    key = replica.replica_id
+
+    def ready(number: int, data: bytes, kind: EntryKind = EntryKind.COMMANDS) -> Ready:
+        return Ready(number, entries=[Entry(Term(1), Index(number), kind, data)], must_sync=True)
+
+    put, delete = ready(1, batch(Put(b"k", b"v" * 1000))), ready(2, batch(Delete(b"k")))
+    first, after = ready(3, b"", EntryKind.EMPTY), ready(4, batch(Delete(b"k")))
+    asks = Ready(5, messages_after_persist=[RequestVote(PEER, ME, Term(2), Index(4), Term(1))])
+    assert {} == entitled([(replica, put), (replica, delete)], 10_000)
+    assert {key: 2} == entitled([(replica, delete), (replica, put)], 10_000)
+    assert {key: 3} == entitled([(replica, each) for each in (put, delete, first, after)], 10_000)
+    assert {key: 5} == entitled([(replica, each) for each in (put, delete, asks)], 10_000)
+    assert {} == entitled([(replica, put), (replica, first)], 1_000)
+
+
+def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
+    """What leaves at once has no number: the core hears of its `Ready` when its entries are durable."""
+    state = HardState(Term(2), PEER)
+    acknowledged = AppendReply(PEER, ME, Term(1), Index(7))
+    refused = AppendReply(PEER, ME, Term(2), Index(0), rejected=True)
+    vote = VoteReply(PEER, ME, Term(2), granted=True, pre=False)
+    entry = Entry(Term(1), Index(7), EntryKind.EMPTY, b"")
+    ready = Ready(9, state, [entry], messages_after_persist=[acknowledged, refused, vote], must_sync=True)
+    now, later = divided(ready)
+    assert Ready(0, state, messages_after_persist=[refused, vote]) == now
+    assert Ready(9, None, [entry], messages_after_persist=[acknowledged], must_sync=True) == later
+    assert (None, later) == divided(later)
+
+
+def test_data_behind_a_removal_counts_as_data() -> None:
+    """In a cache most entries begin with an eviction. They would use up the room that a full follower keeps for elections."""
+    removal, put = Command(Delete(b"k"), slot_of(b"k")), Command(Put(b"k", b"v"), slot_of(b"k"))
+    entries = [encode_batch([removal, last], proposed_ms=1, time_of_day=(1, 1)) for last in (removal, put)]
+    assert [False, True] == [adds_data(entry) for entry in entries]

@@ -1,0 +1,334 @@
+"""Idle groups sleep, and keep every promise of groups that are awake."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raftcache.ids import ShardId
+from raftcache.raft.progress import ProgressState
+from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, SentRoll
+from raftcache.shard.request import Consistency
+from raftcache.shard.rpc.kinds import KIND_PULSE
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import GetResult, Put, WriteResult
+from tests.framework.nodes.cluster import SETTINGS, SHARD, Node, Nodes
+from tests.simulation.zoo import broken
+
+TIMEOUT_TICKS = SETTINGS.election_timeout_ticks
+Fault = Callable[[Nodes, Node], None]
+
+
+def all_sleep(nodes: Nodes) -> bool:
+    return all(node.replica().asleep for node in nodes if node.host is not None)
+
+
+def fall_asleep(nodes: Nodes) -> None:
+    nodes.until(lambda: all_sleep(nodes), "the group to sleep")
+
+
+def stay_asleep(nodes: Nodes, ticks: int) -> None:
+    for _ in range(ticks):
+        nodes.tick()
+        assert all_sleep(nodes)
+
+
+def sleeping(ttl_ms: int = 0) -> tuple[Nodes, Node, list[Node]]:
+    """A group that holds the key `k`, its preferred leader, and the followers."""
+    nodes = Nodes(3, sleep_after_ticks=3)
+    leader = nodes.make_leader(nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node])
+    nodes.ask(leader, Put(b"k", b"v", ttl_ms=ttl_ms))
+    fall_asleep(nodes)
+    return nodes, leader, [node for node in nodes if node is not leader]
+
+
+def age_ms(nodes: Nodes, node: Node) -> int:
+    return nodes.get(node, b"k", consistency=Consistency.STALE).reply.age_ms
+
+
+def test_no_timer_wakes_a_group() -> None:
+    """Not the comparison, which still happens, and not a key with a TTL. Pulses are digests only."""
+    nodes, leader, _ = sleeping(ttl_ms=3_600_000)
+    leader.network.sent.clear()
+    stay_asleep(nodes, 150)
+    assert SHARD not in {shard for _, shard, _ in leader.network.sent}
+    assert {"shard": SHARD, "index": leader.replica().raft.last_index} in leader.observer.of("replicas_agree")
+    nodes.hold_calls = lambda call: call.kind == KIND_PULSE
+    nodes.tick(SETTINGS.heartbeat_ticks)
+    assert [DIGEST_BYTES] * 2 == [len(call.payload) for call in nodes.held]
+
+
+def test_a_request_needs_no_tick_and_no_election() -> None:
+    """Writes and reads are answered at once, in the old term; pulses have given no lease."""
+    nodes, leader, followers = sleeping()
+    term = leader.replica().raft.term
+    assert isinstance(nodes.put(followers[0], b"k").result, WriteResult)
+    nodes.tick(3 * TIMEOUT_TICKS)
+    assert all_sleep(nodes)
+    assert leader.replica().raft.lease_ends_ns() < leader.clock.monotonic_ns()
+    assert isinstance(nodes.get(followers[0], b"k").result, GetResult)
+    assert {term} == {node.replica().raft.term for node in nodes}
+
+
+def crashed(nodes: Nodes, leader: Node) -> None:
+    leader.crash()
+
+
+def restarted(nodes: Nodes, leader: Node) -> None:
+    leader.crash()
+    leader.start()
+
+
+def stopped(nodes: Nodes, leader: Node) -> None:
+    leader.engine.lifecycle.stop(leader.replica(), AssertionError("a bug"))
+
+
+def mute(nodes: Nodes, leader: Node) -> None:
+    nodes.cuts |= {(leader.node, node.node) for node in nodes}
+
+
+@pytest.mark.parametrize("fault", [crashed, restarted, stopped, mute])
+def test_failover_takes_no_longer(fault: Fault) -> None:
+    """Without any request, the first follower is elected when its timeout has passed since the fault."""
+    nodes, leader, (first, second) = sleeping()
+    first.replica().raft.randomized_timeout_ticks = TIMEOUT_TICKS
+    second.replica().raft.randomized_timeout_ticks = 2 * TIMEOUT_TICKS - 1
+    fault(nodes, leader)
+    nodes.tick(TIMEOUT_TICKS)
+    assert first.leads(), "no failover"
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "fault"),
+    [("sleeps_through_silence", mute), ("silence_forgotten", crashed), ("pulse_outlives_leader", stopped)],
+)
+def test_slow_failover_is_caught(bug: str, fault: Fault) -> None:
+    """By the test above."""
+    with broken(bug), pytest.raises(AssertionError, match="no failover"):
+        test_failover_takes_no_longer(fault)
+
+
+def test_a_deaf_leader_steps_down() -> None:
+    """Its pulses arrive and their answers do not: two election timeouts at most, as without sleep."""
+    nodes, leader, _ = sleeping()
+    nodes.cuts |= {(node.node, leader.node) for node in nodes}
+    nodes.tick(2 * TIMEOUT_TICKS)
+    assert not leader.leads()
+    assert nodes.lead() is not leader
+
+
+def test_a_leader_without_running_followers_steps_down() -> None:
+    """Their nodes answer the pulses, and refuse them for this group."""
+    nodes, leader, followers = sleeping()
+    for follower in followers:
+        stopped(nodes, follower)
+    nodes.tick(2 * TIMEOUT_TICKS)
+    assert not leader.leads()
+
+
+def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
+    """The other one has heard pulses, and refuses its vote."""
+    nodes, leader, (deaf, _) = sleeping()
+    term = leader.replica().raft.term
+    nodes.cuts.add((leader.node, deaf.node))
+    nodes.tick(8 * TIMEOUT_TICKS)
+    assert (True, term) == (leader.leads(), leader.replica().raft.term)
+
+
+def test_a_group_sleeps_beside_a_dead_node_and_refills_it() -> None:
+    """Its return wakes the leader, which tells it the time as well."""
+    nodes, leader, (away, _) = sleeping(ttl_ms=3_600_000)
+    peer = away.replica().replica_id
+    nodes.away(away)
+    assert not leader.replica().raft.may_take_over(peer)
+    nodes.put(leader, b"missed")
+    fall_asleep(nodes)
+    stay_asleep(nodes, 3 * TIMEOUT_TICKS)
+    away.start()
+    nodes.until(nodes.level, "the node to catch up", TIMEOUT_TICKS)
+    restarted(nodes, away)
+    fall_asleep(nodes)
+    assert away.replica().time.witnessed
+
+
+def test_the_age_of_a_sleeper_is_that_of_the_last_pulse() -> None:
+    """Watches ask for it without waking anybody, and a stale read wakes only its follower."""
+    nodes, leader, (reader, cut_off) = sleeping()
+    stay_asleep(nodes, 2 * TIMEOUT_TICKS)
+    assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * MS for node in nodes)
+    for _ in range(3 * TIMEOUT_TICKS):
+        assert age_ms(nodes, reader) <= 200
+        nodes.tick()
+        assert leader.replica().asleep
+    nodes.isolate(cut_off)
+    nodes.tick(7)
+    assert 700 <= age_ms(nodes, cut_off)
+
+
+def age_after_a_pause_ms() -> int:
+    nodes, leader, _ = sleeping()
+    nodes.isolate(leader)
+    leader.clock.advance_ns(60_000 * MS)
+    nodes.tick()
+    return age_ms(nodes, leader)
+
+
+@pytest.mark.interpreted
+def test_a_pause_counts_as_age() -> None:
+    """The sleeping leader may have been replaced meanwhile."""
+    assert 60_000 <= age_after_a_pause_ms()
+    with broken("sleeps_through_pause"):
+        assert age_after_a_pause_ms() < 60_000
+
+
+def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
+    """The group sleeps until then."""
+    nodes, leader, _ = sleeping()
+    nodes.ask(leader, Put(b"k", b"v", ttl_ms=8_000))
+    machine = leader.replica().machine
+    assert machine is not None
+    nodes.tick(79)
+    assert (True, 1) == (all_sleep(nodes), machine.expiring)
+    nodes.tick()
+    assert 0 == machine.expiring
+
+
+def test_the_log_of_a_sleeper_learns_of_clocks_that_were_set() -> None:
+    """Else the next outage would seem an hour longer, and expire the key."""
+    nodes, leader, _ = sleeping(ttl_ms=600_000)
+    machine = leader.replica().machine
+    assert machine is not None
+    for node in nodes:
+        node.clock.jump_wall_ms(3_600_000)
+    set_ms = leader.clock.wall_ms()
+    nodes.until(lambda: machine.time_of_day_ms >= set_ms, "an entry with the new time")
+
+
+@pytest.mark.parametrize("strayed_ms", [500, -500])
+def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
+    """Its clock drifts, or it got the last entry late. Should it lead, keys would expire that much early or late."""
+    nodes, leader, (_, follower) = sleeping(ttl_ms=3_600_000)
+
+    def time_ms(node: Node) -> int:
+        return node.replica().time.now_ms(node.clock.monotonic_ns())
+
+    follower.replica().time.begin(time_ms(leader) + strayed_ms, follower.clock.monotonic_ns())
+    nodes.until(lambda: time_ms(leader) == time_ms(follower), "an entry with the time")
+
+
+def test_a_sleeper_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It could not store its vote (TiKV #16368)."""
+    nodes, leader, (hung, _) = sleeping()
+    term = leader.replica().raft.term
+    monkeypatch.setattr(hung.engine.log.delay, "_hang_ns", 0)
+    nodes.tick()
+    leader.engine.leaderships.transfer(leader.replica(), hung.replica().replica_id)
+    nodes.run()
+    assert term == hung.replica().raft.term
+
+
+def test_nobody_sleeps_where_it_is_not_allowed() -> None:
+    """The setting turns sleep off."""
+    nodes = Nodes(3, sleep_after_ticks=0)
+    nodes.lead()
+    nodes.tick(2 * TIMEOUT_TICKS)
+    assert not any(node.replica().asleep for node in nodes)
+
+
+def test_pulses_for_other_groups_do_not_vouch_for_one_that_woke(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The follower misses the Raft messages of a write, and its age says so."""
+    nodes = Nodes(3, shards=2, sleep_after_ticks=3)
+    leader, deaf = nodes[1], nodes[2]
+    for shard in (SHARD, ShardId(2)):
+        nodes.make_leader(leader, shard)
+    nodes.until(lambda: all_sleep(nodes) and deaf.replica(ShardId(2)).asleep, "both groups to sleep")
+    monkeypatch.setattr(deaf, "take", lambda *_: None)
+    nodes.put(leader, b"k")
+    nodes.tick(7)
+    assert 700 <= age_ms(nodes, deaf)
+
+
+def test_a_pulse_that_waited_through_a_pause_vouches_for_nothing() -> None:
+    """It is read before the first tick."""
+    nodes, _, (paused, _) = sleeping()
+    nodes.hold_calls = lambda call: call.kind == KIND_PULSE and call.target == paused.node
+    nodes.tick(SETTINGS.heartbeat_ticks)
+    paused.clock.advance_ms(60_000)
+    nodes.let_go(nodes.held[0])
+    nodes.run()
+    assert 60_000 <= age_ms(nodes, paused)
+
+
+def test_a_follower_that_missed_the_commit_refuses_the_pulse() -> None:
+    """Only a heartbeat would tell it (TiKV #18233)."""
+    nodes, leader, (follower, _) = sleeping()
+    nodes.put(leader, b"k")
+    raft = follower.replica().raft
+    assert raft.commit < raft.last_index
+    assert not raft.is_level_at(raft.term, raft.last_index)
+
+
+def test_a_broken_connection_leaves_no_follower_probed() -> None:
+    """CockroachDB #103828."""
+    nodes, leader, (follower, _) = sleeping()
+    leader.engine.on_disconnected(follower.node)
+    fall_asleep(nodes)
+    assert ProgressState.REPLICATE is leader.replica().raft.progress[follower.replica().replica_id].state
+
+
+def refuses_pulse(follower: Node, leader: Node, *, sender: Node) -> bool:
+    """The pulse names the group as its leader has it now."""
+    roll, answers = SentRoll(), []
+    roll.add(follower.replica().replica_id, leader.replica())
+    follower.engine.sleep.on_pulse(sender.node, roll.pulse(), answers.append)
+    return [leader.replica()] == roll.on_answer(answers[0])
+
+
+def test_only_the_leaders_node_vouches_for_a_group() -> None:
+    """The right term and index are not enough."""
+    _, leader, (follower, other) = sleeping()
+    assert not refuses_pulse(follower, leader, sender=leader)
+    assert refuses_pulse(follower, leader, sender=other)
+
+
+def test_a_sleeper_refuses_a_pulse_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has missed a write, and would pass its state off as fresh."""
+    nodes, leader, (deaf, _) = sleeping()
+    monkeypatch.setattr(deaf, "take", lambda *_: None)
+    nodes.put(leader, b"k")
+    assert deaf.replica().asleep
+    assert refuses_pulse(deaf, leader, sender=leader)
+
+
+def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
+    """It has restarted, and cannot read a digest alone."""
+    _, leader, (follower, _) = sleeping()
+    roll = SentRoll()
+    roll.add(follower.replica().replica_id, leader.replica())
+    whole = roll.pulse()
+    roll.on_answer(whole[:DIGEST_BYTES])
+    assert whole[:DIGEST_BYTES] == roll.pulse()
+    roll.on_answer(b"")
+    assert whole == roll.pulse()
+
+
+def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
+    """Only heartbeats notice its return."""
+    nodes, leader, (follower, _) = sleeping()
+    stopped(nodes, follower)
+    nodes.tick(3 * TIMEOUT_TICKS)
+    nodes.hold_calls = lambda call: call.kind == KIND_PULSE
+    nodes.tick(TIMEOUT_TICKS)
+    assert (False, []) == (leader.replica().asleep, nodes.held)
+
+
+def test_a_leader_wakes_when_the_directory_changes_its_shard() -> None:
+    """In the next tick, here for another preferred leader."""
+    nodes, leader, _ = sleeping()
+    shard = leader.engine.directory.shards[SHARD]
+    changed = replace(shard, replicas=shard.replicas[::-1])
+    leader.engine.shared_directory.update(lambda directory: directory.with_shard(changed), lambda _: None)
+    nodes.run()
+    nodes.tick()
+    assert not leader.replica().asleep

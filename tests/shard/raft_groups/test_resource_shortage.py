@@ -1,0 +1,277 @@
+"""Nodes that are short of disk space, disk speed or memory, and the broken builds that these tests must catch."""
+
+from collections.abc import Callable
+from unittest.mock import Mock
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.server.metric_samples import sample
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import Delete, GetResult, WriteResult
+from tests.framework.nodes.cluster import SETTINGS, Node, Nodes, administer
+from tests.shard.raft_groups.test_slow_disk import HOME_TICKS, cluster
+from tests.simulation.zoo import broken
+
+RESERVE = SETTINGS.memory_reserve_bytes
+PLENTY = 1 << 40
+
+
+def three(**options: int) -> tuple[Nodes, Node, Node, Node]:
+    """The leader comes first."""
+    nodes = Nodes(3, **options)  # type: ignore[arg-type]
+    leader = nodes.lead()
+    nodes.tick(12)
+    first, second = (node for node in nodes if node is not leader)
+    return nodes, leader, first, second
+
+
+def fill(node: Node) -> None:
+    node.disk_free, node.disk.capacity_bytes = 0, node.disk.used_bytes()
+
+
+def free(node: Node) -> None:
+    node.disk_free, node.disk.capacity_bytes = PLENTY, None
+
+
+def served(nodes: Nodes) -> list[type]:
+    """What a put, a delete and a get yield, without waiting."""
+    leader = nodes.lead()
+    asked = nodes.put(leader, b"k"), nodes.ask(leader, Delete(b"k")), nodes.get(leader, b"k")
+    return [type(each.result) for each in asked]
+
+
+ALL: list[type] = [WriteResult, WriteResult, GetResult]
+NO_PUTS: list[type] = [StorageFull, WriteResult, GetResult]
+ONLY_GETS: list[type] = [StorageFull, StorageFull, GetResult]
+
+# --- Full disks ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_two_of_three_disks_are_full_in_turn() -> None:
+    """Each time the leader's. Only puts stop, only while both are full, and nobody is restarted."""
+    nodes, *_ = three()
+    for _ in nodes:
+        victims = []
+        for expected in (ALL, NO_PUTS):
+            victims.append(nodes.lead())
+            fill(victims[-1])
+            nodes.tick(40)
+            assert nodes.lead() not in victims
+            assert expected == served(nodes)
+        for victim in victims:
+            free(victim)
+            nodes.tick(40)
+            assert ALL == served(nodes)
+    nodes.until(nodes.level, "equal states")
+
+
+@pytest.mark.slow
+def test_leader_with_room_spares_the_last_room_of_its_followers() -> None:
+    """Deletes are refused before they have used it up, so the next leader can still answer."""
+    nodes, leader, first, second = three(segment_bytes=256 << 10)
+    fill(first)
+    fill(second)
+    nodes.tick(30)
+    deletes = 0
+    while isinstance(nodes.ask(leader, Delete(b"k" * 400)).result, WriteResult):
+        deletes += 1
+        nodes.tick(deletes % 2)
+    assert deletes > 20
+    leader.crash()
+    assert ONLY_GETS == served(nodes)
+
+
+def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
+    """A clear error at once, not an unknown outcome at the deadline."""
+    nodes, leader, full, other = three()
+    fill(full)
+    for number in range(40):
+        nodes.put(leader, b"k%d" % number, bytes(30_000))
+    other.crash()
+    nodes.tick(50)
+    assert ONLY_GETS == served(nodes)
+    free(full)
+    nodes.tick(40)
+    assert ALL == served(nodes)
+
+
+def test_deletes_do_not_wait_behind_a_put_that_found_no_room() -> None:
+    """The disk of a single node fills after the put was accepted."""
+    nodes = Nodes(1, sync_inline_below_ns=-1)
+    node = nodes.lead()
+    nodes.tick(12)
+    node.scheduler.hold = True
+    nodes.put(node, b"first")
+    last = nodes.put(node, b"k", timeout_ns=30_000 * MS)
+    fill(node)
+    nodes.tick(10)
+    node.scheduler.hold = False
+    nodes.run()
+    assert not last.replies
+    nodes.tick(40)
+    assert isinstance(last.result, WriteResult)
+    assert NO_PUTS == served(nodes)
+
+
+# --- Slow disks ---------------------------------------------------------------------------------------------------------
+
+
+def write(nodes: Nodes, ticks: int, sync_ms: Callable[[Node], int]) -> None:
+    """Two puts a tick. Whatever a node asks of its disk takes that long."""
+    for step in range(2 * ticks):
+        for node in nodes:
+            node.scheduler.hold = True
+        nodes.tick(step % 2)
+        nodes.put(nodes[1], b"k")
+        while busy := [node for node in nodes if node.scheduler.blocking]:
+            for node in busy:
+                node.clock.advance_ns(sync_ms(node) * MS)
+                node.scheduler.step_blocking()
+            nodes.run()
+    for node in nodes:
+        node.scheduler.hold = False
+
+
+@pytest.mark.slow
+def test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick() -> None:
+    """Within an election timeout. It stays away while the disk is slow, and returns afterwards, also without load."""
+    nodes, home = cluster()
+    write(nodes, 12, lambda _: 1)
+    write(nodes, SETTINGS.election_timeout_ticks, lambda node: 30 if node is home else 1)
+    assert not home.leads()
+    term = home.replica().raft.term
+    write(nodes, 170, lambda node: 30 if node is home else 1)
+    assert term == home.replica().raft.term
+    (notice,) = administer(nodes, home.administration.cluster()).notices
+    assert f"n{home.node} ({home.node}) leaves the leading" in notice
+    nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
+
+
+def test_single_slow_syncs_and_equal_disks_move_nothing() -> None:
+    """As beside a checkpoint, and on a disk that all nodes share."""
+    nodes, home = cluster()
+    term, syncs = home.replica().raft.term, iter([90, 1, 1] * 1000)
+    write(nodes, 30, lambda node: next(syncs) if node is home else 1)
+    write(nodes, 30, lambda _: 30)
+    assert term == home.replica().raft.term
+
+
+def test_node_that_has_not_synced_yet_outpaces_nobody() -> None:
+    """All disks are alike, and one node was restarted in a quiet minute."""
+    nodes, home = cluster()
+    write(nodes, 20, lambda _: 5)
+    other = next(node for node in nodes if node is not home)
+    other.stop()
+    other.start()
+    for node in nodes:
+        node.observer.events.clear()
+    nodes.tick(30)
+    assert home.leads()
+    assert "disk_slow" not in home.observer.names()
+
+
+@pytest.mark.slow
+def test_disk_near_the_threshold_loses_its_leadership_once() -> None:
+    """It is now nine, now seven times as slow as the others."""
+    nodes, home = cluster()
+    write(nodes, 25, lambda node: 9 if node is home else 1)
+    write(nodes, 170, lambda node: 7 if node is home else 1)
+    assert not home.leads()
+
+
+@pytest.mark.slow
+def test_busy_leader_does_not_blame_its_disk() -> None:
+    """The load would follow the leadership, round and round."""
+    nodes, home = cluster()
+    home.busy = True
+    write(nodes, 30, lambda node: 30 if node is home else 1)
+    assert home.leads()
+
+
+# --- Memory -------------------------------------------------------------------------------------------------------------
+
+
+def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
+    """By the node: the windows of many leaders would add up to gigabytes."""
+    nodes, leader, stuck, _ = three(backlog_bytes_max=50_000, sync_inline_below_ns=-1)
+    stuck.scheduler.hold = True
+    for _ in range(30):
+        nodes.put(leader, b"k", bytes(10_000))
+        nodes.tick()
+    assert sum(len(entry.data) for _, ready in stuck.engine.log._group for entry in ready.entries) < 70_000
+    stuck.scheduler.hold = False
+    nodes.until(nodes.level, "it to catch up")
+
+
+@pytest.mark.slow
+def test_full_memory_refuses_puts_until_there_is_room() -> None:
+    """One node hands over; with all of them full, the error says what to do. A little room is not enough."""
+    nodes, leader, *_ = three()
+    leader.memory_free = RESERVE - 1
+    nodes.tick(SETTINGS.election_timeout_ticks)
+    assert not leader.leads()
+    assert ALL == served(nodes)
+    for memory_free, expected in ((RESERVE - 1, NO_PUTS), (0, NO_PUTS), (RESERVE, NO_PUTS), (PLENTY, ALL)):
+        for node in nodes:
+            node.memory_free = memory_free
+        nodes.tick(30)
+        assert expected == served(nodes)
+        assert (expected is NO_PUTS) == ("limits.memory_bytes_max" in str(nodes.put(leader, b"k").result))
+        scraped = sample(leader.host, Mock(status=list), 0)
+        assert (expected is NO_PUTS, False) == (scraped.memory_full, scraped.disk_full)
+    told = [name for name in leader.observer.names() if name.startswith(("memory", "disk"))]
+    assert ["memory_low", "memory_recovered"] == told
+
+
+def test_follower_without_memory_stops_growing() -> None:
+    """The others have room and go on without it."""
+    nodes, leader, starved, _ = three()
+    starved.memory_free = 0
+    nodes.tick()
+    applied = starved.replica().raft.applied
+    assert isinstance(nodes.put(leader, b"k").result, WriteResult)
+    nodes.tick(30)
+    assert applied == starved.replica().raft.applied
+    starved.memory_free = PLENTY
+    nodes.until(nodes.level, "it to catch up")
+
+
+@pytest.mark.parametrize("case", ["majority", "other dies", "election"])
+def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
+    """As soon as the shard needs it, an entry without data pushes them through."""
+    nodes, leader, first, second = three()
+    nodes.put(leader, b"a")
+    nodes.until(nodes.level, "all to apply")
+    starved = [first, second] if case == "majority" else [first]
+    for node in starved:
+        node.memory_free = 0
+    nodes.tick()
+    nodes.put(leader, b"c")
+    nodes.ask(leader, Delete(b"a"))
+    delete = leader.replica().raft.last_index
+    assert first.replica().raft.applied < delete
+    if case == "other dies":
+        second.crash()
+    elif case == "election":
+        nodes.make_leader(second)
+    nodes.until(lambda: all(node.replica().raft.applied >= delete for node in starved), "the delete")
+
+
+CAUGHT_BY = {
+    "bad_disk_keeps_leading": test_two_of_three_disks_are_full_in_turn,
+    "last_room_spent_on_deletes": test_leader_with_room_spares_the_last_room_of_its_followers,
+    "outpaced_disk_unnoticed": test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick,
+    "backlog_unbounded": test_entries_that_wait_for_a_stuck_disk_are_bounded,
+    "memory_unwatched": test_full_memory_refuses_puts_until_there_is_room,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("bug", CAUGHT_BY)
+def test_broken_build_is_caught(bug: str) -> None:
+    """Each test fails without its mechanism."""
+    with broken(bug), pytest.raises(AssertionError):
+        CAUGHT_BY[bug]()

@@ -1,0 +1,186 @@
+"""A disk that hangs or crawls: leaderships go to a better one, and come back when it has been sound for a while."""
+
+import pytest
+
+from raftcache.catalog.jobs import Drain
+from raftcache.errors import OutcomeUnknown
+from raftcache.ids import ShardId
+from raftcache.shard.raft_groups.leader_transfer import TENURE_NS, UNWILLING_TICKS
+from raftcache.shard.raft_groups.log_latency import REMEMBERED_NS, SLOW_NS, Delays, LogDelay, goes_home, leaves
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import WriteResult
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, Node, Nodes, administer
+
+SHARDS = (CATALOG, SHARD, ShardId(2))
+HOME_TICKS = (REMEMBERED_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_TICKS
+
+
+def cluster(**options: object) -> tuple[Nodes, Node]:
+    """Three nodes that sync in a thread, and the one that is preferred for shard 1: it leads all."""
+    nodes = Nodes(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
+    home = nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node]
+    for shard in SHARDS:
+        nodes.make_leader(home, shard)
+    return nodes, home
+
+
+def crawl(nodes: Nodes, slow: list[Node], syncs: int, sync_ticks: int = 7) -> None:
+    """Clients write, and each sync of the slow disks takes so long."""
+    for number in range(syncs):
+        for node in slow:
+            node.scheduler.hold = True
+        leader = nodes.lead()
+        nodes.put(leader, b"k%d" % number)
+        nodes.tick(sync_ticks)
+        for node in slow:
+            node.scheduler.hold = False
+        nodes.run()
+
+
+def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
+    """It answers heartbeats, so nobody else would notice. The write that hangs with it is left to its client."""
+    nodes, hung = cluster()
+    terms = {shard: hung.replica(shard).raft.term for shard in SHARDS}
+    hung.scheduler.hold = True
+    asked = nodes.put(hung, b"k", timeout_ns=30_000 * MS)
+    nodes.put(hung, b"given up before", timeout_ns=100 * MS)
+    nodes.tick(SETTINGS.election_timeout_ticks)
+    assert not any(hung.leads(shard) for shard in SHARDS)
+    assert isinstance(asked.result, OutcomeUnknown)
+    for shard in SHARDS:
+        assert terms[shard] + 1 == nodes.lead(shard).replica(shard).raft.term, "handed over, and not elected by silence"
+    assert isinstance(nodes.put(hung, b"k").result, WriteResult), "its gateway goes on"
+
+
+def test_leaders_go_home_when_the_disk_has_been_sound_for_a_while() -> None:
+    """Not at once: a disk that hung once hangs again. An idle node, too, finds out that its disk is fast again."""
+    nodes, home = cluster()
+    home.scheduler.hold = True
+    nodes.put(home, b"k")
+    nodes.tick(30)
+    home.scheduler.hold = False
+    nodes.tick(REMEMBERED_NS // SETTINGS.tick_ns - 1)
+    assert not home.leads()
+    nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
+
+
+@pytest.mark.slow
+def test_nobody_is_given_a_leadership_while_its_disk_is_slow() -> None:
+    """0.7 s a sync: the leader leaves, and stays away for as long as it is so."""
+    nodes, home = cluster()
+    crawl(nodes, [home], 3)
+    assert not home.leads()
+    term = nodes.lead().replica().raft.term
+    crawl(nodes, [home], 60)
+    assert (False, term) == (home.leads(), nodes.lead().replica().raft.term)
+
+
+@pytest.mark.slow
+def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
+    """Nodes that share a disk slow down together: wherever a leadership went, it would be no better."""
+    nodes, leader = cluster()
+    term = leader.replica().raft.term
+    crawl(nodes, list(nodes), 60)
+    assert (True, term) == (leader.leads(), leader.replica().raft.term)
+
+
+def test_hand_over_that_failed_goes_to_another_voter_next() -> None:
+    """The only active voter has a disk that hangs. Each attempt on it holds the writes for an election timeout."""
+    nodes, leader = cluster()
+    hung, drained = (node for node in nodes if node is not leader)
+    administer(nodes, leader.administration.ops.file(Drain((drained.node,))))
+    hung.scheduler.hold = True
+    nodes.put(leader, b"k")
+
+    def handed_over() -> bool:
+        leader.engine.leaderships.drain()
+        return drained.leads()
+
+    nodes.until(handed_over, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
+
+
+def test_node_whose_disk_hangs_does_not_campaign() -> None:
+    """Whoever votes for it votes for nobody else in that term, and its own vote, which it cannot save, never comes."""
+    nodes, leader = cluster()
+    hung = next(node for node in nodes if node is not leader)
+    elections = hung.replica().elections
+    hung.scheduler.hold = True
+    nodes.put(leader, b"k")
+    nodes.tick(6)
+    leader.crash()
+    nodes.tick(60)
+    assert elections == hung.replica().elections
+    hung.scheduler.hold = False
+    assert isinstance(nodes.put(nodes.lead(), b"k").result, WriteResult)
+
+
+def test_status_names_the_slow_disk() -> None:
+    """While it is slow, by the name of its node."""
+    nodes, home = cluster()
+    other = next(node for node in nodes if node is not home)
+    assert other.host is not None
+    home.scheduler.hold = True
+    nodes.put(home, b"k")
+    nodes.tick(12)
+    info = administer(nodes, other.administration.cluster())
+    (problem,) = info.problems
+    assert f"the disk of node n{home.node}" in problem
+    home.scheduler.hold = False
+    nodes.tick(150)
+    assert administer(nodes, other.administration.cluster()).healthy
+
+
+def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
+    """Then a mean that forgets soon, and a worst that is remembered for half a minute."""
+    clock = ManualClock()
+    delay = LogDelay(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
+    delay.began(clock.monotonic_ns())
+    clock.advance_ns(400 * MS)
+    assert (400 * MS, 0, False) == (delay.out_ns(), delay.now_ns(), delay.slow())
+    clock.advance_ns(200 * MS)
+    assert (600 * MS, True, True) == (delay.now_ns(), delay.hangs(), delay.slow())
+    delay.ended(synced=True)
+    assert (150 * MS, 600 * MS, False, True) == (delay.now_ns(), delay.worst_ns(), delay.hangs(), delay.hung_lately())
+    for _ in range(4):
+        delay.began(clock.monotonic_ns())
+        delay.ended(synced=True)
+    assert (False, 600 * MS) == (delay.slow(), delay.worst_ns())
+    clock.advance_ns(REMEMBERED_NS + 1)
+    assert (False, True) == (delay.hung_lately(), delay.worst_ns() < SLOW_NS)
+
+
+def test_a_log_that_is_left_is_not_gone_back_to() -> None:
+    """Whatever two nodes measure: who would hand a leadership over at once does not get it."""
+    measured = [0, *(SLOW_NS * factor // 4 for factor in (1, 3, 4, 5, 9, 16, 17, 40, 400))]
+    delays = [Delays(now_ns, worst_ns) for now_ns in measured for worst_ns in measured if now_ns <= worst_ns]
+    for here in delays:
+        for home in delays:
+            if goes_home(here=here, home=home):
+                assert not leaves(here_ns=home.now_ns, there_ns=here.now_ns)
+
+
+def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
+    """All that counts then is who can write now."""
+    nodes, _ = cluster()
+    for _ in nodes:
+        hung = nodes.lead()
+        hung.scheduler.hold = True
+        nodes.put(hung, b"k", timeout_ns=30_000 * MS)
+        nodes.tick(SETTINGS.election_timeout_ticks)
+        assert not hung.leads()
+        hung.scheduler.hold = False
+        nodes.tick(5)
+
+
+def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
+    """An idle node would else take nothing for fast, and the leaderships would come back to a disk that nobody has tried."""
+    nodes, leader = cluster()
+    node = next(node for node in nodes if node is not leader)
+    nodes.tick(30)
+    _, saves = node.engine.wal.durable()
+    nodes.tick(10)
+    assert saves == node.engine.wal.durable()[1], "it rests"
+    node.engine.log.delay._mean_ns = 100 * SLOW_NS
+    nodes.tick(10)
+    assert saves + 1 == node.engine.wal.durable()[1]

@@ -1,0 +1,108 @@
+"""Any document of the catalog is changed and spread as the directory is; here one that counts."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import pytest
+
+from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.ids import NodeId
+from raftcache.shard.reconcile.replicated_document import ASK_EVERY_TICKS, DocumentKind, SharedDocument
+from raftcache.shard.rpc.answers import at_once
+from raftcache.shard.rpc.kinds import KIND_DIRECTORY
+from tests.framework.nodes.cluster import CATALOG, Node, Nodes
+
+KIND = DocumentKind(b"count", asked=14, pushed=15)
+
+
+@dataclass(frozen=True)
+class Count:
+    epoch: int = 0
+    number: int = 0
+
+    def encode(self) -> bytes:
+        return b"%d" % self.number
+
+
+class CountCopy:
+    """What a node knows."""
+
+    def __init__(self) -> None:
+        self.newest = Count()
+
+    def adopt(self, document: Count) -> None:
+        if document.epoch > self.newest.epoch:
+            self.newest = document
+
+    def decode(self, data: bytes, epoch: int) -> Count:
+        return Count(epoch, int(data))
+
+    def patch_between(self, old: Count, new: Count) -> bytes:
+        return b"%+d" % (new.number - old.number)
+
+    def patched(self, old: Count, patch: bytes, epoch: int) -> Count:
+        return Count(epoch, old.number + int(patch))
+
+
+def share(node: Node) -> tuple[SharedDocument[Count], CountCopy]:
+    """As `Engine` does it for the directory."""
+    engine, copy = node.engine, CountCopy()
+    assert node.host is not None
+    document = SharedDocument(KIND, copy, node.host.surroundings, engine.places, engine.submit)
+    engine.answers |= {KIND.asked: at_once(document.on_asked), KIND.pushed: at_once(document.on_pushed)}
+    return document, copy
+
+
+def test_second_document_is_made_changed_and_spread() -> None:
+    """Two nodes count at the same time: both count, and all hear of it, also one that misses every push."""
+    nodes = Nodes(4)
+    nodes.make_leader(nodes[1], CATALOG)
+    shared = {node.node: share(node) for node in nodes}
+    nodes.hold_calls = lambda call: call.kind == KIND.pushed and call.target == 3
+    outcomes: list[Count | RaftCacheError] = []
+    for node in (2, 4):
+        document, _ = shared[NodeId(node)]
+        document.update(lambda count: replace(count, number=count.number + 1), outcomes.append)
+    nodes.until(lambda: len(outcomes) == 2, "both changes")
+    assert {Count(1, 1), Count(2, 2)} == set(outcomes)
+    catalog = nodes[1].replica(CATALOG)
+    shared[NodeId(1)][0].on_applied(catalog)
+    for _ in range(3 * ASK_EVERY_TICKS):
+        for document, _ in shared.values():
+            document.tick()
+        nodes.tick()
+    assert {Count(2, 2)} == {copy.newest for _, copy in shared.values()}
+
+
+def test_each_change_is_pushed() -> None:
+    """Nobody has to ask for the second one either."""
+    nodes = Nodes(4)  # of which the last has no replica of the catalog
+    leader = nodes.make_leader(nodes[1], CATALOG)
+    nodes.hold_calls = lambda call: call.kind == KIND_DIRECTORY
+    for number in (1, 2):
+        leader.engine.shared_directory.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
+        nodes.tick(3)
+        assert {1 + number} == {node.engine.directory.epoch for node in nodes}
+
+
+def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It took effect, and only its answer is lost: whoever asked gets the document as it then stands."""
+    nodes = Nodes(1)
+    node = nodes.lead(CATALOG)
+    write, lost = SharedDocument._write, []
+
+    def lose(self: object, current: object, changed: object, done: Callable[[object], None]) -> None:
+        def on_written(outcome: object) -> None:
+            lost.append(outcome)
+            done(OutcomeUnknown("the answer is lost"))
+
+        write(self, current, changed, on_written)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(SharedDocument, "_write", lose)
+    outcomes: list[object] = []
+    node.engine.shared_directory.update(
+        lambda d: d if d.next_replica == 99 else replace(d, next_replica=99), outcomes.append
+    )
+    nodes.tick(3)
+    assert 1 == len(lost)
+    assert [node.engine.directory] == outcomes

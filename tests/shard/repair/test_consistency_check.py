@@ -1,0 +1,288 @@
+"""Replicas whose states differ at the same index notice it, and the one that is wrong is mended or stops."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.errors import InvalidRequest
+from raftcache.ids import Index, ReplicaId, Term
+from raftcache.shard.repair.consistency_check import (
+    _VERDICT,
+    COMPARE_EVERY_TICKS,
+    COMPARE_TIMEOUT_NS,
+    state_of_majority,
+)
+from raftcache.shard.rpc.answers import wrap_error
+from raftcache.shard.rpc.kinds import KIND_COMPARE
+from raftcache.shard.settings import MS
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.footprint import record_footprint
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import GetResult, OpenSession, Result, SessionResult, SessionStamp
+from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, Call, Node, Nodes, administer
+
+KEY = b"k"
+ROUND = COMPARE_EVERY_TICKS + COMPARE_TIMEOUT_NS // (100 * MS) + 1
+"""Ticks within which a round has begun and ended."""
+
+
+def alter(machine: Machine) -> None:
+    """Another value than was written, with checksum, counts and sums that say so: the replica adds up."""
+    record_key, keys = DEFAULT_PREFIX + KEY, machine._keys
+    record = keys.records.get(record_key)
+    assert record is not None
+    wrong = seal(record_key, record[: RECORD_HEAD.size] + b"wrong")
+    keys.records.put(record_key, wrong)
+    keys.usage[0].record_bytes += record_footprint(len(KEY), wrong) - record_footprint(len(KEY), record)
+    tally = keys.hashes.touch(slot_of(KEY))
+    tally.subtract(record)
+    tally.add(wrong)
+
+
+def machine_of(node: Node) -> Machine:
+    machine = node.replica().machine
+    assert machine is not None
+    return machine
+
+
+def written(count: int = 3) -> tuple[Nodes, Node, list[Node]]:
+    """Nodes that have a value, their leader, and its followers."""
+    nodes = Nodes(count)
+    leader = nodes.lead()
+    nodes.put(leader, KEY)
+    nodes.until(nodes.level, "all to have it")
+    return nodes, leader, [node for node in nodes if node is not leader]
+
+
+def agree(nodes: Nodes) -> Callable[[], bool]:
+    """Whether the leader has found all replicas equal since now."""
+    before = {node.node: count_of(node, "replicas_agree") for node in nodes}
+    return lambda: any(count_of(node, "replicas_agree") > before[node.node] for node in nodes)
+
+
+def count_of(node: Node, event: str) -> int:
+    return sum(fields.get("shard") == SHARD for fields in node.observer.of(event))
+
+
+def checkpoint(nodes: Nodes, node: Node) -> None:
+    taken = node.engine.checkpointing.checkpoints
+    node.engine.checkpointing.begin(node.replica())
+    nodes.until(lambda: node.engine.checkpointing.checkpoints > taken, "a checkpoint")
+
+
+def value(nodes: Nodes, node: Node) -> bytes:
+    asked = nodes.get(node, KEY, timeout_ns=4 * TIMEOUT_NS)
+    nodes.until(lambda: bool(asked.replies), "the read")
+    assert isinstance(asked.result, GetResult), asked.result
+    assert asked.result.entry is not None
+    return asked.result.entry.value
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
+def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
+    """Also where its own checkpoint has the wrong state already, and where it is the leader: then another one leads."""
+    nodes, leader, followers = written()
+    wrong = leader if leads else followers[0]
+    alter(machine_of(wrong))
+    checkpoint(nodes, wrong)
+    nodes.until(lambda: "state_lost" in wrong.observer.names(), "the difference to be noticed", ROUND)
+    assert 1 == count_of(leader, "replicas_differ")
+    assert [[slot_of(KEY)]] == [fields["slots"] for fields in leader.observer.of("slots_differ")]
+    agreed = agree(nodes)
+    nodes.until(lambda: nodes.level() and agreed(), "the replicas to agree", 2 * ROUND)
+    assert "snapshot_installed" in wrong.observer.names()
+    assert [b"v"] * 3 == [value(nodes, node) for node in nodes]
+    assert nodes.make_leader(wrong).leads()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", ["sessions", "namespaces", "ownership"])
+def test_tables_beside_the_records_are_compared(part: str) -> None:
+    """A kept reply, a count or an epoch that differs decides later commands differently, though all records are equal."""
+    nodes, leader, (wrong, _) = written()
+    opened = nodes.ask(leader, OpenSession(), shard=SHARD).result
+    assert isinstance(opened, SessionResult)
+    nodes.put(leader, KEY, stamp=SessionStamp(opened.session, 1, 1))
+    nodes.until(nodes.level, "all to have it")
+    machine = machine_of(wrong)
+    if part == "sessions":
+        session = machine._sessions._sessions[opened.session]
+        session.unfold_runs()
+        session.replies[1] = 999
+    elif part == "namespaces":
+        machine.table.usage[0].record_bytes += 1
+    else:
+        machine.epoch += 1
+    nodes.until(agree(nodes), "the replicas to agree", 3 * ROUND)
+    assert [[part]] == [fields["parts"] for fields in leader.observer.of("replicas_differ")]
+    assert "snapshot_installed" in wrong.observer.names()
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""
+    nodes, leader, followers = written()
+    wrong = followers[1]
+    apply, broken = Machine.apply, True
+
+    def apply_differently(machine: Machine, index: Index, term: Term, data: bytes, work_max: int) -> list[Result]:
+        results = apply(machine, index, term, data, work_max)
+        if broken and wrong.replica().machine is machine:
+            alter(machine)
+        return results
+
+    monkeypatch.setattr(Machine, "apply", apply_differently)
+    for healed in (True, False):
+        nodes.put(leader, b"another")
+        nodes.until(lambda: "snapshot_installed" in wrong.observer.names(), "the first new state", 2 * ROUND)
+        assert not wrong.replica().stopped
+        if healed:
+            broken = False
+            nodes.put(leader, KEY)
+            nodes.until(agree(nodes), "the replicas to agree", 2 * ROUND)
+            nodes.put(leader, b"so that the next question tells it")
+            nodes.until(agree(nodes), "the replicas to agree again", 2 * ROUND)
+            wrong.observer.events.clear()
+            broken = True
+    nodes.put(leader, KEY)
+    nodes.until(lambda: bool(wrong.replica().stopped), "the defect to be noticed", 2 * ROUND)
+    assert "differs again" in wrong.replica().stopped
+    nodes.tick(ROUND)
+    assert "differs again" in wrong.replica().stopped
+    assert b"v" == value(nodes, leader)
+
+
+def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
+    """With the third away there is no majority: both recount, and the damaged one comes back from its own checkpoint and log."""
+    nodes, leader, followers = written()
+    followers[0].crash()
+    machine_of(leader)._keys.hashes.touch(slot_of(KEY)).low += 1
+    nodes.until(lambda: "state_lost" in leader.observer.names(), "the damage to be found", 2 * ROUND)
+    nodes.until(nodes.level, "the two to be level", 2 * ROUND)
+    assert "state_lost" not in followers[1].observer.names()
+    assert b"v" == value(nodes, followers[1])
+
+
+@pytest.mark.slow
+def test_recount_waits_for_room_on_the_disk() -> None:
+    """A replica that cannot write a checkpoint when it is asked recounts later, and serves no damaged state until chance finds it."""
+    nodes, leader, followers = written()
+    followers[0].crash()
+    machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
+    followers[1].disk_free = 0
+    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.tick(ROUND)
+    followers[1].disk_free = 1 << 40
+    nodes.until(lambda: "state_lost" in followers[1].observer.names(), "the damage to be found", 3 * ROUND)
+
+
+@pytest.mark.slow
+def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
+    """Two that differ and both add up: `status` says so, each recounts once, and the third decides when it is back."""
+    nodes, leader, followers = written()
+    followers[0].crash()
+    alter(machine_of(followers[1]))
+    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+    assert leader.host is not None
+    info = administer(nodes, leader.administration.cluster())
+    assert 1 == sum("have different states" in problem for problem in info.problems)
+    taken = [node.engine.checkpointing.checkpoints for node in (leader, followers[1])]
+    nodes.tick(3 * ROUND)
+    assert taken == [node.engine.checkpointing.checkpoints for node in (leader, followers[1])]
+    assert [] == [node.node for node in (leader, followers[1]) if "state_lost" in node.observer.names()]
+    followers[0].start()
+    nodes.until(lambda: nodes.level() and not leader.engine.comparison.undecided, "the third to decide", 4 * ROUND)
+    assert b"v" == value(nodes, followers[1])
+    assert "snapshot_installed" in followers[1].observer.names()
+
+
+def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
+    """It may come late, when the replica has fetched its state already: twice in the wrong, it would be stopped for good."""
+    nodes, leader, (replaced, other) = written()
+    replica = replaced.replica()
+    verdict = _VERDICT.pack(SHARD, replica.replica_id, replica.raft.applied, True)
+    replaced.engine.comparison.on_differs(other.node, verdict, lambda _: None)
+    assert not replica.stopped
+    replaced.engine.comparison.on_differs(leader.node, verdict, lambda _: None)
+    assert replica.rebuilding
+    nodes.until(nodes.level, "the new state")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_error", [True, False])
+def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that is silent, or answers with an error, is unknown; the others are still compared."""
+    nodes, leader, followers = written()
+    silent = followers[0].node
+
+    def hold(call: Call) -> bool:
+        if call.kind != KIND_COMPARE or call.target != silent:
+            return False
+        if with_error:
+            call.answer(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {call.kind}")))
+        return True
+
+    nodes.hold_calls = hold
+    agreed = agree(nodes)
+    nodes.put(leader, KEY)
+    nodes.tick(2 * ROUND)
+    assert not agreed()
+    alter(machine_of(followers[1]))
+    nodes.put(leader, b"another")
+    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+
+
+def test_states_are_compared_while_clients_write() -> None:
+    """The index that is named lies ahead of everybody; nobody has to stand still."""
+    nodes, leader, _ = written()
+    agreed = agree(nodes)
+    for number in range(ROUND):
+        nodes.put(leader, b"k%d" % number)
+        nodes.tick()
+    assert agreed()
+
+
+def test_an_idle_shard_is_compared_once() -> None:
+    """Nothing was written since: nothing can differ since."""
+    nodes = written()[0]
+    nodes.until(agree(nodes), "the replicas to agree", ROUND)
+    agreed = agree(nodes)
+    nodes.tick(3 * ROUND)
+    assert not agreed()
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        ("aab", b"a"),
+        ("ab-", None),
+        ("a--", None),
+        ("aa-", b"a"),
+        ("abc", None),
+        ("aabb", None),
+        ("aaab-", b"a"),
+        ("aab--", None),
+        ("a", b"a"),
+    ],
+)
+def test_majority_is_of_all_voters(states: str, expected: bytes | None) -> None:
+    """Those that did not answer (-) count against it."""
+    voters = tuple(ReplicaId(number) for number in range(len(states)))
+    answers = {voter: state.encode() for voter, state in zip(voters, states, strict=True) if state != "-"}
+    assert expected == state_of_majority(answers, voters)
+    assert expected == state_of_majority(answers | {ReplicaId(99): b"learner"}, voters)
+
+
+def test_leader_that_comes_back_does_not_tell_of_an_old_difference() -> None:
+    """It was settled while another one led."""
+    nodes, leader, followers = written()
+    leader.engine.comparison.undecided[SHARD] = [leader.replica().replica_id]
+    nodes.make_leader(followers[0])
+    nodes.tick(ROUND)
+    nodes.make_leader(leader)
+    assert not leader.engine.comparison.undecided

@@ -1,0 +1,287 @@
+"""Damaged logs in a cluster: repaired from a checkpoint, a leader or each other; and a shard that stops rather than guess."""
+
+import errno
+import itertools
+from collections.abc import Iterable
+
+import pytest
+
+from raftcache.node.status import cluster_info, local_status
+from raftcache.statemachine.operations import GetResult, WriteResult
+from raftcache.storage.wal.inspection import survey
+from tests.framework.nodes.cluster import DATA, SHARD, Ended, Node, Nodes
+
+LOG = f"{DATA}/log"
+
+
+def value(number: int) -> bytes:
+    return b"<value %d>" % number + b"." * 100
+
+
+def put(nodes: Nodes, numbers: Iterable[int]) -> None:
+    for number in numbers:
+        assert isinstance(nodes.put(nodes.lead(), b"%d" % number, value(number)).result, WriteResult)
+
+
+def damage(node: Node, number: int, *, cut: bool = False) -> None:
+    """Flips a bit in the entry with this value, or cuts the file there."""
+    for name in node.disk.listdir(LOG):
+        file = node.disk.open(f"{LOG}/{name}")
+        at = file.pread(file.size(), 0).find(value(number))
+        if at >= 0 and cut:
+            file.truncate(at)
+            file.fdatasync()
+        elif at >= 0:
+            node.disk.flip_bit(f"{LOG}/{name}", at, 0)
+        file.close()
+
+
+def checkpoint(nodes: Nodes, node: Node) -> None:
+    nodes.until(nodes.level, "all to apply")
+    node.engine.checkpointing.begin(node.replica())
+    nodes.until(lambda: not node.engine.checkpointing.running, "the checkpoint")
+
+
+def scrub(node: Node) -> None:
+    for check in node.engine.wal.checks():
+        while not check.done:
+            check.step(1 << 20)
+        node.engine.log_repair.found(check)
+
+
+def problems(nodes: Nodes) -> list[str]:
+    answers = {node.node: local_status(node.engine, version="", build="") for node in nodes if node.host is not None}
+    return cluster_info(nodes[min(answers)].engine.directory, answers).problems
+
+
+def assert_heals(nodes: Nodes, count: int) -> None:
+    """The cluster becomes healthy, has all values, and no damage on its disks."""
+    nodes.tick()
+    nodes.until(lambda: not problems(nodes) and nodes.level(), "the repair")
+    for number in range(count):
+        found = nodes.get(nodes.lead(), b"%d" % number).result
+        assert isinstance(found, GetResult)
+        assert found.entry is not None
+        assert value(number) == found.entry.value
+    nodes.tick(15)
+    for node in nodes:
+        left = survey(node.disk, LOG, cluster=node.engine.directory.cluster, node=node.node)
+        assert ([], {}) == (left.damage, left.floors)
+
+
+def restart_damaged(nodes: Nodes, places: dict[int, list[int]]) -> None:
+    """A power cut of all nodes; each comes back with these values damaged."""
+    for node in nodes:
+        node.crash()
+        for number in places.get(node.node, []):
+            damage(node, number)
+    for node in nodes:
+        node.start()
+
+
+@pytest.mark.parametrize("cut", [False, True])
+def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_election(cut: bool) -> None:
+    """Also if the follower cannot tell how long its log was."""
+    nodes = Nodes()
+    leader = nodes.make_leader(nodes[1]).replica().raft
+    put(nodes, range(9))
+    term = leader.term
+    nodes[2].crash()
+    damage(nodes[2], 4, cut=cut)
+    nodes[2].start()
+    assert nodes[2].replica().raft.in_limbo
+    nodes.until(lambda: nodes[2].replica().raft.vote_floor is None, "the refill")
+    assert term == leader.term
+    assert_heals(nodes, 9)
+    assert {"log_damaged", "limbo_entered", "limbo_left", "log_repaired"} <= set(nodes[2].observer.names())
+
+
+def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
+    """The entries behind the gap continue the checkpoint."""
+    nodes = Nodes(1, trailing_log_bytes=1 << 20)
+    put(nodes, range(5))
+    checkpoint(nodes, nodes[1])
+    put(nodes, range(5, 9))
+    restart_damaged(nodes, {1: [2]})
+    assert not nodes[1].replica().raft.in_limbo
+    assert_heals(nodes, 9)
+
+
+def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
+    """Some entries are left on one node only, and some are the first of their terms."""
+    nodes = Nodes()
+    for first, node in zip((0, 3, 6), nodes, strict=True):
+        nodes.make_leader(node)
+        put(nodes, range(first, first + 3))
+    restart_damaged(nodes, {1: [1, 3, 5], 2: [2, 3, 6], 3: [1, 2, 4]})
+    assert all(node.replica().raft.in_limbo for node in nodes)
+    assert_heals(nodes, 9)
+
+
+def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> None:
+    """The shard waits for the third, which is damaged too, through a restart and the end of the damaged file."""
+    nodes = Nodes()
+    nodes.make_leader(nodes[1])
+    nodes[3].crash()
+    put(nodes, range(9))
+    restart_damaged(nodes, {1: [2], 2: [5]})
+    nodes[2].crash()
+    nodes.until(lambda: "log_repaired" in nodes[1].observer.names(), "the damaged file to go")
+    nodes[1].crash()
+    nodes[1].start()
+    nodes.tick(60)
+    assert not any(node.leads() for node in nodes)
+    assert any("Bring replica" in problem for problem in problems(nodes))
+    nodes[2].start()
+    assert_heals(nodes, 9)
+
+
+def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() -> None:
+    """It fetches the remnants of the others, and sends them its checkpoint."""
+    nodes = Nodes(trailing_log_bytes=0)
+    nodes.make_leader(nodes[1])
+    put(nodes, range(4))
+    checkpoint(nodes, nodes[3])
+    nodes.tick()
+    assert 0 == nodes[3].replica().log.data_bytes
+    nodes[3].crash()
+    put(nodes, range(4, 9))
+    restart_damaged(nodes, {1: [2], 2: [2]})
+    assert_heals(nodes, 9)
+
+
+def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_lost() -> None:
+    """The catalog goes on."""
+    nodes = Nodes()
+    put(nodes, range(4))
+    sound = nodes.lead().replica().raft.last_index
+    put(nodes, range(4, 9))
+    restart_damaged(nodes, {1: [4], 2: [4], 3: [4]})
+    nodes.tick(80)
+    assert not any(node.leads() for node in nodes)
+    assert all(f"shard {SHARD} " in problem for problem in problems(nodes))
+    assert 3 == sum(f"writes after entry {sound} would be lost" in problem for problem in problems(nodes))
+
+
+@pytest.mark.parametrize("clean", [True, False])
+def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bool) -> None:
+    """After a crash the two may have committed entries that the third never got."""
+    nodes = Nodes()
+    nodes.make_leader(nodes[1])
+    put(nodes, range(9))
+    for node in (nodes[1], nodes[2]):
+        (node.stop if clean else node.crash)()
+        damage(node, 4, cut=True)
+        node.start()
+    if clean:
+        assert_heals(nodes, 9)
+    else:
+        nodes.tick(80)
+        assert not any(node.leads() for node in nodes)
+        assert any("an unknown index" in problem for problem in problems(nodes))
+
+
+def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
+    """A checkpoint takes the place of the entry."""
+    nodes = Nodes()
+    leader = nodes.make_leader(nodes[1]).replica()
+    nodes[3].crash()
+    put(nodes, range(9))
+    leader.log.forget_through(leader.raft.last_index)
+    damage(nodes[1], 4)
+    nodes[3].start()
+    for number in range(9, 19):
+        nodes.tick()
+        put(nodes, [number])
+    assert_heals(nodes, 19)
+    assert leader is nodes[1].replica()
+    assert "log_damaged" in nodes[1].observer.names()
+
+
+def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_goes_through_limbo() -> None:
+    """The process goes on."""
+    nodes = Nodes()
+    put(nodes, range(9))
+    replica = nodes[2].replica()
+    replica.log.forget_through(replica.raft.last_index)
+    damage(nodes[2], 4)
+    nodes[2].engine.lifecycle.rebuild(replica, "a test")
+    assert_heals(nodes, 9)
+    assert "limbo_left" in nodes[2].observer.names()
+
+
+def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
+    """They write the entries again, and a power cut afterwards loses nothing."""
+    nodes = Nodes()
+    put(nodes, range(9))
+    for node in nodes:
+        for name in node.disk.listdir(LOG):
+            node.disk.unlink(f"{LOG}/{name}")
+        node.engine.wal.mend_hard_state()
+    # The second pass finds the spare, in which the log has gone on.
+    for _ in range(2):
+        for node in nodes:
+            scrub(node)
+        nodes.tick(25)
+    restart_damaged(nodes, {})
+    assert_heals(nodes, 9)
+
+
+@pytest.mark.parametrize(("count", "disk_full"), [(1, False), (1, True), (3, False)])
+def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_full: bool) -> None:
+    """It is their last copy, and `verify` says that nothing is lost."""
+    nodes = Nodes(count)
+    put(nodes, range(10))
+    nodes.until(nodes.level, "all to apply")
+    for node in nodes:
+        node.stop()
+        damage(node, 4)
+        if disk_full:
+            node.disk.inject("pwrite", errno.ENOSPC, path_part="draft")
+    for node in nodes:
+        node.start()
+    assert_heals(nodes, 10)
+    for node in nodes:
+        node.crash()
+        node.start()
+    assert_heals(nodes, 10)
+
+
+@pytest.mark.slow
+def test_clean_state_survives_a_power_cut_during_the_start() -> None:
+    """It is the last copy of the damaged entries until its checkpoint is durable."""
+    nodes = Nodes(1)
+    node = nodes[1]
+    put(nodes, range(6))
+    node.stop()
+    stopped = node.disk
+    for steps in itertools.count(0, 2):
+        node.disk = stopped.survivor()
+        damage(node, 2)
+        node.disk.crash_at, node.disk.crash_error = node.disk.operations + steps, Ended
+        try:
+            node.start()
+            break
+        except Ended:
+            node.crash()
+        node.start()
+        assert not node.replica().raft.in_limbo, steps
+    assert steps > 20
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_restart_ends_the_limbo_of_a_passing_read_error(count: int) -> None:
+    """All nodes have it at once, and finish their repairs meanwhile."""
+    nodes = Nodes(count)
+    put(nodes, range(6))
+    restart_damaged(nodes, {})
+    for node in nodes:
+        node.crash()
+        node.disk.inject("pread", errno.EIO, path_part="01.wal", times=1000)
+        node.start()
+    nodes.tick(40)
+    for node in nodes:
+        assert node.replica().raft.in_limbo
+        node.disk.clear_faults()
+    restart_damaged(nodes, {})
+    assert_heals(nodes, 6)

@@ -1,0 +1,207 @@
+"""A running node finds damage that nobody reads, and repairs it before its next start needs the file."""
+
+import errno
+from contextlib import closing
+
+import pytest
+
+from raftcache.shard.repair.scrub import FILE_BYTES, PASS_BYTES_MIN, PIECE_BYTES
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
+from raftcache.statemachine.scrub import STEP_BYTES
+from raftcache.storage.fs.disk import read_file, write_file_atomically
+from tests.framework.nodes.cluster import Node, Nodes, administer
+from tests.framework.statemachine.shard import Shard
+from tests.shard.repair.test_consistency_check import KEY, checkpoint, machine_of, value
+from tests.simulation.zoo import broken
+
+FILES = [
+    "checkpoint",
+    "header",
+    "sealed segment",
+    "open segment",
+    "log/hard_state.b",
+    "identity.json",
+    "lives.json.mirror",
+    "directory.json",
+]
+
+
+def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[Nodes, Node]:
+    """Nodes with a checkpoint and several segments after it, and their leader."""
+    nodes = Nodes(3, segment_bytes=32 << 10, scrub_bytes_per_second=rate)
+    leader = nodes.lead()
+    nodes.put(leader, KEY)
+    checkpoint(nodes, leader)
+    for number in range(8):
+        nodes.put(leader, b"k%d" % number, bytes(10_000))
+    return nodes, leader
+
+
+def path_of(node: Node, file: str) -> str:
+    if file.endswith("segment"):
+        return node.engine.wal.checks()[-1 if file == "open segment" else -2]._path
+    header, state = [path for path in node.disk.paths() if path.startswith(f"{node.replica().state.directory}/check")]
+    return {"checkpoint": state, "header": header}.get(file, f"data/{file}")
+
+
+def findings(node: Node) -> list[str]:
+    return [str(fields["file"]) for name, fields in node.observer.events if name in ("damage_found", "log_damaged")]
+
+
+def passes(nodes: Nodes, node: Node, count: int) -> None:
+    wanted = len(node.observer.of("scrub_finished")) + count
+    nodes.until(lambda: len(node.observer.of("scrub_finished")) >= wanted, "the scrub")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("harm", ["flipped", "cut", "deleted"])
+@pytest.mark.parametrize("file", FILES)
+def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> None:
+    """It is reported once and by name, and a power cut afterwards finds nothing wrong."""
+    nodes, node = scrubbing()
+    nodes.tick(12)  # An idle node does not write its hard state.
+    path = path_of(node, file)
+    if harm == "flipped":
+        node.disk.flip_bit(path, 70, 3)
+    elif harm == "cut":
+        write_file_atomically(node.disk, path, read_file(node.disk, path)[:70])
+    else:
+        node.disk.unlink(path)
+    passes(nodes, node, 10)
+    assert [True] == [path.startswith(found) for found in findings(node)]
+    assert 0 == node.observer.of("scrub_finished")[-1]["damaged"]
+    assert node.leads()
+    node.crash()
+    node.start()
+    assert not {"damage_found", "log_damaged", "state_lost", "directory_lost"} & set(node.observer.names())
+    nodes.until(nodes.level, "the node to be level")
+
+
+def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
+    """No checkpoint is made of a damaged state: it comes from another replica."""
+    nodes, node = scrubbing()
+    node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
+    machine_of(node).table.records.stored.delete(DEFAULT_PREFIX + KEY)
+    nodes.until(lambda: "snapshot_installed" in node.observer.names() and nodes.level(), "a new state")
+    assert b"v" == value(nodes, nodes.make_leader(node))
+
+
+def test_live_record_is_repaired_before_anybody_reads_it() -> None:
+    """And `status` advises to check the disk."""
+    nodes, node = scrubbing()
+    machine_of(node).table.records.stored.put(DEFAULT_PREFIX + KEY, b"rotten")
+    passes(nodes, node, 2)
+    assert [f"{node.replica().state.directory}/live"] == findings(node)
+    nodes.until(nodes.level, "the rebuilt state")
+    assert machine_of(node).table.get(KEY) is not None
+    assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
+
+
+def test_write_that_only_the_page_cache_has_is_found() -> None:
+    """The disk is read, and not the cache."""
+    nodes, node = scrubbing()
+    path = path_of(node, "checkpoint")
+    content = read_file(node.disk, path)
+    node.disk.flip_bit(path, 70, 3)
+    with closing(node.disk.open(path)) as file:
+        file._inode.lost[0] = content[:4096].ljust(4096, b"\0")
+        assert content == file.pread(len(content), 0)
+    passes(nodes, node, 2)
+    assert 1 == len(findings(node))
+
+
+@pytest.mark.interpreted
+def test_broken_scrubs_are_caught() -> None:
+    """The canaries of the two tests above."""
+    with broken("scrub_skips_records"), pytest.raises(AssertionError):
+        test_live_record_is_repaired_before_anybody_reads_it()
+    with broken("scrub_reads_the_cache"), pytest.raises(AssertionError):
+        test_write_that_only_the_page_cache_has_is_found()
+
+
+@pytest.mark.slow
+def test_files_that_go_while_they_are_read_are_no_damage() -> None:
+    """A slow pass is overtaken by checkpoints and compactions, and keeps to its rate."""
+    nodes, node = scrubbing(rate := 100_000)
+    scrub = node.engine.scrub
+    for _ in range(3):
+        nodes.put(node, b"large", bytes(2 * PIECE_BYTES))
+        checkpoint(nodes, node)
+        scrub._credit_bytes, finished = 0, len(node.observer.of("scrub_finished"))
+        while len(node.observer.of("scrub_finished")) == finished:
+            nodes.put(node, KEY, bytes(20_000))
+            checkpoint(nodes, node)
+            nodes.tick(5)
+    assert [] == findings(node)
+    for fields in node.observer.of("scrub_finished"):
+        assert PIECE_BYTES < float(str(fields["bytes"])) <= rate * (float(str(fields["seconds"])) + 0.1)
+
+
+def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each is a page fault of a millisecond, as in a state that is larger than the memory."""
+    nodes = Nodes(1, scrub_bytes_per_second=2 << 20)
+    node = nodes.lead()
+    for number in range(60):
+        nodes.put(node, b"%d" % number)
+    checkpoint(nodes, node)
+    stored, faults = machine_of(node).table.records.stored, list[int]()
+    get = stored.get
+
+    def cold(key: bytes) -> bytes | None:
+        node.clock.advance_ns(MS)
+        faults[-1] += 1
+        return get(key)
+
+    monkeypatch.setattr(stored, "get", cold)
+    node.engine.scrub._credit_bytes = 0
+    while "scrub_finished" not in node.observer.names():
+        faults.append(0)
+        nodes.tick()
+    assert sum(faults) >= 60
+    assert max(faults) <= 6
+
+
+def test_file_that_was_saved_while_it_was_read_is_no_damage() -> None:
+    """The thread only names suspects, and the loop looks again."""
+    assert not Nodes(1).lead().engine.scrub._files.mend("data/directory.json")
+
+
+def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
+    """Its records are closed then."""
+    nodes = Nodes(1, scrub_bytes_per_second=0)
+    node = nodes.lead()
+    for key in (b"a", b"b", b"c"):
+        nodes.put(node, key, bytes(STEP_BYTES // 2))
+    steps = node.engine.scrub._live_records(node.replica())
+    next(steps)
+    node.replica().machine = Shard().machine
+    assert [] == list(steps)
+
+
+def test_shortage_of_descriptors_is_no_damage() -> None:
+    """A flood of connections must not cost a node its checkpoints."""
+    nodes, node = scrubbing()
+    for part in ("checkpoints", ".wal", "identity", "hard_state"):
+        node.disk.inject("pread", errno.EMFILE, path_part=part, times=2)
+    passes(nodes, node, 3)
+    assert [] == findings(node)
+
+
+def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
+    """A follower does not have to wait for the leader's scrub."""
+    nodes, node = scrubbing(rate=0)
+    node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
+    follower = next(other for other in nodes if other is not node)
+    follower.engine.lifecycle.rebuild(follower.replica(), "a test", from_peers=True)
+    nodes.until(nodes.level, "a sound snapshot")
+    assert 1 == len(findings(node))
+    assert "scrub_finished" not in node.observer.names()
+
+
+def test_opening_an_empty_shard_counts() -> None:
+    """Else a thousand of them would be scrubbed in one burst, twice a minute."""
+    nodes = Nodes(1, shards=4, scrub_bytes_per_second=8 * FILE_BYTES)
+    node = nodes.lead()
+    nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=400)
+    assert node.observer.of("scrub_finished")[0]["seconds"] >= 1

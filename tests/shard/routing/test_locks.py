@@ -1,0 +1,129 @@
+"""Leases and locks on nodes: failover, waiting, and what is removed first."""
+
+from typing import Any
+
+import pytest
+
+from raftcache.errors import Fenced, LeaseExpired, StorageFull
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import (
+    GetLease,
+    KeepAlive,
+    Lock,
+    ObserveLock,
+    Operation,
+    Put,
+    PutMany,
+    RevokeLease,
+)
+from raftcache.statemachine.tables.leases import LEASES, token_of
+from tests.framework.nodes.cluster import SHARD, Node, Nodes
+from tests.statemachine.tables.test_leases import guard
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def nodes() -> Nodes:
+    """Node 1 leads."""
+    nodes = Nodes(3)
+    nodes.make_leader(nodes[1])
+    return nodes
+
+
+def answer(nodes: Nodes, node: Node, operation: Operation) -> Any:
+    asked = nodes.ask(node, operation)
+    nodes.until(lambda: bool(asked.replies), "an answer")
+    return asked.result
+
+
+def pass_ms(nodes: Nodes, ms: int) -> None:
+    nodes.tick(ms * MS // nodes.settings.tick_ns)
+
+
+def test_remaining_time_survives_the_leader(nodes: Nodes) -> None:
+    """A keep-alive through a follower counts, and the next leader adds nothing."""
+    lease = answer(nodes, nodes[2], Lock(b"l", 20_000)).claim
+    pass_ms(nodes, 3_000)
+    answer(nodes, nodes[3], KeepAlive(lease))
+    renewed_ns = nodes[2].clock.monotonic_ns()
+    pass_ms(nodes, 3_000)
+    nodes[1].crash()
+    left_ms = answer(nodes, nodes.lead(), GetLease(lease)).left_ms
+    assert 20_000 <= left_ms + (nodes[2].clock.monotonic_ns() - renewed_ns) // MS <= 20_500
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_release_wakes_the_next_waiter_and_observers(nodes: Nodes, number: int) -> None:
+    """Without a tick. The others wait on for a second, and no waiter writes to the log."""
+    node = nodes[number]
+    first, second, third = (answer(nodes, node, Lock(b"l", HOUR_MS)).claim for _ in range(3))
+    index = nodes[1].replica().raft.last_index
+    reads = [
+        ObserveLock(b"l", second, HOUR_MS),
+        ObserveLock(b"l", 0, HOUR_MS, token_of(first)),
+        ObserveLock(b"l", third, HOUR_MS),
+    ]
+    waits = [nodes.ask(node, read) for read in reads]
+    pass_ms(nodes, 300)
+    assert 3 == len(node.engine.router.lock_waits)
+    nodes.ask(nodes[3], RevokeLease(first))
+    assert [True, True, False] == [bool(wait.replies) for wait in waits]
+    pass_ms(nodes, 800)
+    assert [second] * 3 == [wait.result.holder for wait in waits]
+    assert (0, index + 1) == (len(node.engine.router.lock_waits), nodes[1].replica().raft.last_index)
+
+
+def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: Nodes) -> None:
+    """Its lease cannot be renewed, either."""
+    old, new = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (15_000, HOUR_MS))
+    pass_ms(nodes, 60_000)
+    assert new == answer(nodes, nodes[2], ObserveLock(b"l", new)).holder
+    assert answer(nodes, nodes[2], Put(b"k", b"new", guard(b"k", b"l", token_of(new)))).succeeded
+    assert isinstance(answer(nodes, nodes[3], Put(b"k", b"old", guard(b"k", b"l", token_of(old)))), Fenced)
+    assert isinstance(answer(nodes, nodes[3], KeepAlive(old)), LeaseExpired)
+
+
+def test_expired_leases_are_removed_before_expired_keys(nodes: Nodes) -> None:
+    """All of them, though the keys were due no later."""
+    nodes.ask(nodes[1], PutMany([b"%d" % number for number in range(200)], [b""] * 200, 500), shard=SHARD)
+    for number in range(200):
+        nodes.ask(nodes[1], Lock(b"%d" % number, 500), run=False)
+    nodes.run()
+    removed: list[int] = []
+    nodes[1].replica().machine.subscribe(lambda _, changes: removed.extend(changes.namespaces))
+    pass_ms(nodes, 1_000)
+    assert [LEASES] * 200 + [0] * 200 == [namespace for namespace in removed if namespace in (0, LEASES)]
+
+
+@pytest.mark.parametrize("full", ["disk", "shard"])
+def test_locks_are_renewed_and_pass_on_without_room(nodes: Nodes, full: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By release and by expiry. Only new claims are refused."""
+    first, _, third = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
+    if full == "shard":
+        monkeypatch.setattr("raftcache.storage.state.store.StateStore.space", lambda _: (950, 1000))
+    else:
+        for node in nodes:
+            node.disk_free = 0
+    pass_ms(nodes, 2_000)
+    assert isinstance(answer(nodes, nodes[2], Lock(b"l", 1)), StorageFull)
+    assert 3_000 == answer(nodes, nodes[2], KeepAlive(first)).left_ms
+    pass_ms(nodes, 2_000)
+    assert answer(nodes, nodes[2], RevokeLease(first)).deleted
+    assert third == answer(nodes, nodes[2], ObserveLock(b"l")).holder
+
+
+def test_a_wait_ends_before_its_deadline(nodes: Nodes) -> None:
+    """With time left for the read."""
+    waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * MS)
+    pass_ms(nodes, 500)
+    assert 0 == waiting.result.holder
+
+
+def test_keep_alives_take_no_room_in_the_history(nodes: Nodes) -> None:
+    """They would push out what watchers resume from, and all lie in one page."""
+    lease = answer(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
+    histories = nodes[1].engine.watches.histories
+    held_bytes = histories.held_bytes
+    answer(nodes, nodes[1], KeepAlive(lease))
+    assert 0 < held_bytes == histories.held_bytes

@@ -1,0 +1,237 @@
+"""The life of a request, over random sequences of requests, faults and rebuilds: whatever happens, it gets one answer, a tick after
+its deadline at the latest, and one that is true: a definite error means that nothing was done and never will be."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from random import Random
+
+import pytest
+
+from raftcache.errors import DeadlineExpired, OutcomeUnknown
+from raftcache.ids import ShardId
+from raftcache.shard.request import Consistency
+from raftcache.shard.rpc.kinds import KIND_FORWARD
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import Increment, IncrementResult, Scan, WriteResult
+from tests.framework.nodes.cluster import SHARD, Asked, Call, Node, Nodes
+
+STEPS = 250
+SEEDS = range(12)
+KEYS = [b"k%d" % number for number in range(5)]
+
+
+@dataclass
+class Run:
+    """One seed."""
+
+    seed: int
+    random: Random = field(init=False)
+    nodes: Nodes = field(init=False)
+    asked: list[tuple[Node, int, Asked]] = field(default_factory=list)
+    """Through which node, in which life of it."""
+    streams: dict[tuple[int, int, bytes], list[Asked]] = field(default_factory=dict)
+    """The ordered writes of one key through one life of a node."""
+    forgets: bool = False
+    """Queues lose what they hold now and then, as if by a bug."""
+
+    def __post_init__(self) -> None:
+        self.random = Random(self.seed)
+        draw = self.random
+        self.nodes = Nodes(
+            4,
+            shards=2,
+            seed=self.seed,
+            batches_in_flight_max=draw.choice([1, 2, 4]),
+            entry_commands_max=draw.choice([1, 3, 100]),
+            read_rounds_in_flight_max=draw.choice([1, 4]),
+            in_flight_requests_max=draw.choice([8, 20_000]),
+            patience_ns=draw.choice([200, 2_000]) * MS,
+            sync_inline_below_ns=draw.choice([-1, 1_000_000]),
+            log_bytes_per_checkpoint=draw.choice([500, 1 << 30]),
+        )
+
+    def up(self) -> list[Node]:
+        return [node for node in self.nodes if node.host is not None]
+
+    def submit(self, count: int) -> None:
+        draw, nodes = self.random, self.nodes
+        node = draw.choice(self.up())
+        timeout_ns = draw.choice([50, 500, 3_000]) * MS
+        ordered = draw.random() < 0.5
+        for _ in range(count):
+            key = draw.choice(KEYS)
+            match draw.randrange(6):
+                case 0:
+                    asked = nodes.get(node, key, timeout_ns=timeout_ns, run=False)
+                case 1:
+                    asked = nodes.get(node, key, timeout_ns=timeout_ns, run=False, consistency=Consistency.STALE)
+                case 2:
+                    asked = nodes.ask(node, Scan(b"", None), timeout_ns=timeout_ns, run=False, shard=SHARD)
+                case 3:
+                    asked = nodes.ask(node, Increment(b"n" + key), timeout_ns=timeout_ns, run=False)
+                case _:
+                    asked = nodes.put(node, key, timeout_ns=timeout_ns, run=False, ordered=ordered)
+                    if ordered:
+                        self.streams.setdefault((node.node, node.life, key), []).append(asked)
+            self.asked.append((node, node.life, asked))
+
+    def step(self) -> None:
+        draw, nodes = self.random, self.nodes
+        if self.forgets and draw.random() < 0.05:
+            self.forget()
+        match draw.randrange(22):
+            case 0:
+                victim = draw.choice(list(nodes))
+                if victim.host is None:
+                    victim.start()
+                elif len(self.up()) > 2:
+                    victim.crash()
+            case 1:
+                nodes.isolate(draw.choice(list(nodes)))
+            case 2 | 3:
+                nodes.heal()
+            case 4:
+                nodes.cut(*draw.sample(list(nodes), 2))
+            case 5:
+                replica = draw.choice([r for n in self.up() for r in n.engine.replicas.values()])
+                owner = next(n for n in self.up() if replica in n.engine.replicas.values())
+                owner.engine.lifecycle.rebuild(replica, "as a test")
+            case 6:
+                for node in self.up():
+                    for replica in node.engine.replicas.values():
+                        if replica.leads and not replica.raft.lead_transferee:
+                            node.engine.leaderships.transfer(replica)
+                            return
+            case 7:
+                share = draw.random()
+                nodes.hold_calls = lambda call: self.holds(call, share)
+            case 8:
+                share = draw.random()
+                nodes.lose_answers = lambda call: call.kind == KIND_FORWARD and draw.random() < share
+            case 9:
+                self.let_go()
+            case 10:
+                node = draw.choice(self.up())
+                node.scheduler.hold = not node.scheduler.hold
+            case 11:
+                node = draw.choice(self.up())
+                node.disk_free = draw.choice([0, 1 << 40])
+            case 12 | 13 | 14:
+                self.tick(draw.randrange(1, 6))
+            case 15 | 16:
+                nodes.run()
+            case _:
+                self.submit(draw.randrange(1, 8))
+
+    def tick(self, count: int) -> None:
+        """Time passes, and nobody waits past a deadline."""
+        for _ in range(count):
+            self.nodes.tick()
+            for node, life, asked in self.asked:
+                if node.life == life and asked.request.deadline_ns <= node.clock.monotonic_ns():
+                    assert asked.replies, f"seed {self.seed}: no reply in time to {asked.request}"
+
+    def forget(self) -> None:
+        """Some queue of some node is empty, and nobody who stood in it has been told."""
+        node = self.random.choice(self.up())
+        replica = self.random.choice(list(node.engine.replicas.values()))
+        queues = (
+            node.engine.router._parked,
+            replica.writes._queue,
+            replica.writes._proposed,
+            replica.reads._queue,
+            replica.reads._rounds,
+            replica.reads._confirmed,
+            replica.reads._readable,
+        )
+        self.random.choice(queues).clear()  # type: ignore[attr-defined]
+
+    def holds(self, call: Call, share: float) -> bool:
+        """Requests wait at random, but none overtakes another on the same connection: the transport sees to that."""
+        if call.kind != KIND_FORWARD:
+            return False
+        behind = any((each.origin, each.target) == (call.origin, call.target) for each in self.nodes.held)
+        return behind or self.random.random() < share
+
+    def let_go(self) -> None:
+        held, self.nodes.held = self.nodes.held, []
+        for call in held:
+            self.nodes.let_go(call)
+
+    def finish(self) -> None:
+        nodes = self.nodes
+        never: object = lambda call: False  # noqa: E731
+        nodes.hold_calls = nodes.lose_answers = never  # type: ignore[assignment]
+        nodes.heal()
+        for node in nodes:
+            if node.host is None:
+                node.start()
+            node.scheduler.hold = False
+            node.disk_free = 1 << 40
+        self.let_go()
+        self.tick(60)
+
+    def check_errors(self) -> None:
+        """Nobody is told "unknown" but who has a write in flight, and definite errors are true: the counters show what was done."""
+        done, unknown = Counter[bytes](), Counter[bytes]()
+        for *_, asked in self.asked:
+            request, result = asked.request, asked.replies[0].result if asked.replies else None
+            in_flight = request.begun and request.operation.writes()
+            if isinstance(result, (OutcomeUnknown, DeadlineExpired)):
+                assert in_flight == isinstance(result, OutcomeUnknown), f"seed {self.seed}: {result!r} to {request}"
+            if isinstance(request.operation, Increment):
+                done[request.operation.key] += isinstance(result, IncrementResult)
+                # Without a reply its node has crashed.
+                unknown[request.operation.key] += result is None or isinstance(result, OutcomeUnknown)
+        for key in done:
+            entry = self.nodes.get(self.nodes.lead(), key).result.entry  # type: ignore[attr-defined]
+            counted = int(entry.value) if entry is not None else 0
+            assert done[key] <= counted <= done[key] + unknown[key], f"seed {self.seed}: {key!r} is {counted}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forgets", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> None:
+    """Crashes, partitions, lost answers, slow and full disks, rebuilds, hand-overs, queues that forget."""
+    run = Run(seed, forgets=forgets)
+    for _ in range(STEPS):
+        run.step()
+    run.finish()
+    run.check_errors()
+    for node in run.nodes:
+        requests = node.engine.requests
+        assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
+        assert not any(node.engine.router._parked.values())
+        for replica in node.engine.replicas.values():
+            assert 0 == len(replica.writes), f"seed {seed}: {replica.writes._proposed}"
+            assert "" == replica.stopped
+    for stream, writes in run.streams.items():
+        done = [each.result.revision for each in writes if each.replies and isinstance(each.result, WriteResult)]
+        assert sorted(done) == done, f"seed {seed}: {stream} was reordered"
+    run.nodes.until(lambda: run.nodes.level() and run.nodes.level(ShardId(2)), "all to be level")
+
+
+def test_the_books_are_closed_by_a_shutdown_too() -> None:
+    """Whatever was going on: after `close` every request through that node has its reply."""
+    for seed in range(5):
+        run = Run(100 + seed)
+        for _ in range(60):
+            run.step()
+        for node in run.up():
+            requests = node.engine.requests
+            node.engine.close()
+            assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
+            for owner, life, asked in run.asked:
+                if owner is node and life == node.life:
+                    assert 1 == len(asked.replies), f"seed {seed}: no reply to {asked.request}"
+
+
+def test_the_books_can_be_wrong() -> None:
+    """The canary: a node that forgets the requests themselves is found out."""
+    run = Run(1)
+    run.submit(5)
+    for node in run.nodes:
+        node.engine.requests._sinks.clear()
+    with pytest.raises(AssertionError, match="no reply in time"):
+        run.tick(60)

@@ -1,0 +1,303 @@
+"""Recent writes on their way from memory to the stored state: bounded, in slices, and never a mixture where a state is wanted."""
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.ids import ShardId
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.request import Request
+from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
+from raftcache.statemachine.machine import STORE_RECORDS, Machine
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.operations import Delete, GetResult, PutMany
+from raftcache.storage.state.store import StateStore
+from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes
+
+MEMTABLE_BYTES = 100_000
+
+
+def put_many(nodes: Nodes, node: Node, first: int, count: int, value: bytes) -> None:
+    """Puts of numbered keys as one command."""
+    puts = PutMany([b"k%06d" % number for number in range(first, first + count)], [value] * count)
+    asked = Asked(Request(None, puts, SHARD_WIDE, node.clock.monotonic_ns() + 10**10, shard=SHARD))
+    node.engine.submit([asked.request], asked)
+    nodes.run()
+    assert asked.replies
+
+
+def machine_of(replica: Replica) -> Machine:
+    assert replica.machine is not None
+    return replica.machine
+
+
+@pytest.fixture
+def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """How much each slice stored."""
+    slices: list[int] = []
+    original = Machine.store_some
+
+    def store_some(self: Machine, *limits: int) -> int:
+        slices.append(original(self, *limits))
+        return slices[-1]
+
+    monkeypatch.setattr(Machine, "store_some", store_some)
+    return slices
+
+
+@pytest.mark.interpreted
+def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
+    """Whatever clients send: new keys, the same ones again, large values, and all of it at once."""
+    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    machine = machine_of(node.replica())
+    most = 0
+    for first, count, value in (
+        [(0, 50, b"v")] * 30 + [(n * 20, 20, bytes(100)) for n in range(100)] + [(0, 4, bytes(20_000))] * 10
+    ):
+        put_many(nodes, node, first, count, value)
+        most = max(most, machine.unstored_bytes)
+    assert MEMTABLE_BYTES / 4 < most < MEMTABLE_BYTES * 2.5, "one apply may bring 80,000 bytes more"
+    assert len(stored) > 5
+    found = nodes.get(node, b"k001000").result
+    assert isinstance(found, GetResult)
+    assert found.entry is not None
+    assert bytes(100) == found.entry.value
+
+
+@pytest.mark.slow
+def test_memory_is_bounded_while_writes_never_rest() -> None:
+    """Each brings more than a slice stores, and the next one comes at once."""
+    nodes = Nodes(1, memtable_bytes=10 * MEMTABLE_BYTES)
+    node = nodes.lead()
+    machine = machine_of(node.replica())
+    most = 0
+    for first in range(0, 60_000, 2_000):
+        puts = PutMany([b"%06d" % number for number in range(first, first + 2_000)], [b"v"] * 2_000)
+        asked = Asked(Request(None, puts, SHARD_WIDE, 10**15, shard=SHARD))
+        node.engine.submit([asked.request], asked)
+        while not asked.replies:
+            assert node.scheduler.step()
+        most = max(most, machine.unstored_bytes)
+    assert 10 * MEMTABLE_BYTES < most < 20 * MEMTABLE_BYTES
+
+
+@pytest.mark.interpreted
+def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]) -> None:
+    """The event loop does its other work in between, however much it is."""
+    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    node.disk_free = 0
+    stored.clear()
+    for first in range(0, 3_000, 100):
+        put_many(nodes, node, first, 100, bytes(100))
+    nodes.tick()
+    assert [] == stored
+    assert 5 * MEMTABLE_BYTES < machine_of(node.replica()).unstored_bytes
+    node.disk_free = 1 << 40
+    node.engine.checkpointing.begin(node.replica())
+    node.engine.tick()
+    slices = 0
+    while node.scheduler.step():
+        assert len(stored) <= 1
+        slices += len(stored)
+        stored.clear()
+    assert slices > 3_000 / STORE_RECORDS
+
+
+def test_states_of_many_shards_share_the_memory() -> None:
+    """The largest memtable is stored first, so that small ones stay where they are."""
+    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    nodes.lead(ShardId(2))
+    by_shard: dict[int, list[bytes]] = {1: [], 2: []}
+    for key in [b"%d" % number for number in range(2_000)]:
+        by_shard[node.engine.owner(slot_of(key))].append(key)
+    nodes.put(node, by_shard[2][0])
+    small, large = machine_of(node.replica(ShardId(2))), machine_of(node.replica())
+    before = small.unstored_bytes
+    for key in by_shard[1]:
+        nodes.put(node, key, bytes(100))
+        assert large.unstored_bytes <= MEMTABLE_BYTES
+    assert 0 < before == small.unstored_bytes
+    assert MEMTABLE_BYTES < 200 * len(by_shard[1])
+
+
+def test_memory_that_was_stored_is_free_at_once() -> None:
+    """The next writes wait in memory again, also before a tick has recounted it."""
+    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    machine = machine_of(node.replica())
+    put_many(nodes, node, 0, 2, bytes(MEMTABLE_BYTES // 2))
+    assert 0 == machine.unstored_bytes
+    put_many(nodes, node, 2, 1, b"v")
+    assert 0 < machine.unstored_bytes
+
+
+def test_memory_of_a_sleeping_shard_counts() -> None:
+    """Most ticks pass over such a shard, and its records wait in memory all the same."""
+    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES, sleep_after_ticks=3)
+    node = nodes.lead()
+    nodes.lead(ShardId(2))
+    replicas = [node.replica(), node.replica(ShardId(2))]
+    keys = {node.engine.owner(slot_of(key)): key for key in [b"%d" % number for number in range(20)]}
+    for replica in replicas:
+        nodes.until(lambda: all(each.asleep for each in replicas), "both shards to sleep")
+        nodes.tick()
+        nodes.put(node, keys[replica.shard], bytes(MEMTABLE_BYTES * 2 // 3))
+    assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
+
+
+def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What waits must fit into the map, or the state is lost when it is stored."""
+    monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
+    nodes = Nodes(1)
+    node = nodes.lead()
+    for first in range(0, 1_000, 10):
+        put_many(nodes, node, first, 10, b"v")
+        assert machine_of(node.replica()).unstored_bytes < MEMTABLE_BYTES / 4
+
+
+@pytest.mark.slow
+def test_removed_keys_are_stored_soon() -> None:
+    """A scan passes over each that still waits, however much memory is left."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    machine = machine_of(node.replica())
+    put_many(nodes, node, 0, 2 * REMOVED_KEYS_MAX, b"v")
+    most = 0
+    for number in range(2 * REMOVED_KEYS_MAX):
+        nodes.ask(node, Delete(b"k%06d" % number))
+        most = max(most, machine.unstored_removals)
+    assert REMOVED_KEYS_MAX / 2 < most <= REMOVED_KEYS_MAX
+
+
+def test_scattered_removals_wait_in_memory() -> None:
+    """Each would cost a page of its own, and scans find keys in between."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    put_many(nodes, node, 0, 3 * REMOVED_KEYS_MAX, b"v")
+    for number in range(0, 3 * REMOVED_KEYS_MAX, 2):
+        nodes.ask(node, Delete(b"k%06d" % number), run=False)
+    nodes.run()
+    assert 3 * REMOVED_KEYS_MAX // 2 == machine_of(node.replica()).unstored_removals
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("part", ["begin_storing", "begin_flush"])
+def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
+    """Whoever wanted it to be stored goes on: the tick that began a checkpoint, or the shard that filled the memory."""
+    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
+    node = nodes.lead()
+    nodes.lead(ShardId(2))
+    put_many(nodes, node, 0, 1, b"v")
+    replica, other = node.replica(), node.replica(ShardId(2))
+    broken, original = machine_of(replica), getattr(Machine, part)
+
+    def begin(self: Machine) -> None:
+        if self is broken:
+            raise Corruption("found while it begins")
+        original(self)
+
+    monkeypatch.setattr(Machine, part, begin)
+    if part == "begin_flush":
+        node.engine.checkpointing.begin(replica)
+    else:
+        monkeypatch.setattr(Machine, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken))))
+        node.engine.upkeep.tick()
+        node.engine.upkeep.applied(other, 0)
+        monkeypatch.undo()
+    nodes.run()
+    assert [SHARD] == [lost["shard"] for lost in node.observer.of("state_lost")]
+    assert not node.engine.checkpointing.running
+    assert not other.stopped
+    assert replica is not node.replica()
+
+
+def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
+    """The state is stored whole, and the slice that was to come does nothing."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
+    node.engine.checkpointing.begin(node.replica())
+    node.scheduler.step()
+    events = len(node.observer.events)
+    node.stop()
+    while node.scheduler.step():
+        pass
+    assert [] == node.observer.events[events:]
+    node.start()
+    assert node.replica().state.resumed
+
+
+def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is stored in slices, with applies in between: the checkpoint has what was there when it began, and the log the rest."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    replica = node.replica()
+    put_many(nodes, node, 0, 4 * STORE_RECORDS, b"before")
+    original, written = StateStore.flush, [0]
+
+    def flush(self: StateStore) -> None:
+        original(self)
+        if replica.state is self and written[0] < 3:
+            written[0] += 1
+            asked = Asked(
+                Request(None, PutMany([b"k%06d" % written[0]], [b"meanwhile"]), SHARD_WIDE, 10**15, shard=SHARD)
+            )
+            node.engine.submit([asked.request], asked)
+
+    monkeypatch.setattr(StateStore, "flush", flush)
+    began_at = machine_of(replica).applied_index
+    node.engine.checkpointing.begin(replica)
+    nodes.run()
+    assert 3 == written[0]
+    (taken,) = node.observer.of("checkpoint_taken")[-1:]
+    assert began_at == taken["index"] < machine_of(replica).applied_index
+    assert replica.checkpoint_log_bytes == replica.log.bytes_between(began_at, replica.raft.applied) > 0
+    node.crash()
+    node.start()
+    nodes.lead()
+    for key, value in ((b"k000000", b"before"), (b"k000003", b"meanwhile")):
+        found = nodes.get(node, key).result
+        assert isinstance(found, GetResult)
+        assert found.entry is not None
+        assert value == found.entry.value
+
+
+def test_replica_that_leaves_while_it_is_stored_is_forgotten() -> None:
+    """Its files are gone, and nobody waits for its checkpoint."""
+    nodes = Nodes(3)
+    leader = nodes.lead()
+    put_many(nodes, leader, 0, 4 * STORE_RECORDS, b"v")
+    nodes.tick(5)
+    node = next(node for node in nodes if node is not leader)
+    node.engine.checkpointing.begin(node.replica())
+    node.scheduler.step()
+    node.engine.lifecycle._destroy(node.replica().replica_id)
+    while node.scheduler.step():
+        pass
+    assert not node.engine.checkpointing.running
+    assert [] == node.observer.of("replica_stopped")
+
+
+def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its checkpoint is given up, the state is rebuilt, and the next checkpoint is taken."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
+    replica = node.replica()
+    original = StateStore.flush
+
+    def flush(self: StateStore) -> None:
+        monkeypatch.setattr(StateStore, "flush", original)
+        node.engine.lifecycle.rebuild(replica, "a test wants it")
+
+    monkeypatch.setattr(StateStore, "flush", flush)
+    node.engine.checkpointing.begin(replica)
+    nodes.run()
+    assert not node.engine.checkpointing.running
+    nodes.lead()
+    assert replica is not node.replica()
+    node.engine.checkpointing.begin(node.replica())
+    nodes.run()
+    assert node.observer.of("checkpoint_taken")

@@ -1,0 +1,104 @@
+"""Watchers at the edges: of the history, of a namespace's life, and of their stream."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.node.admin.namespaces import NamespaceAdministrator
+from raftcache.shard.watch.history import CHUNK_BYTES, PAGE_BYTES, Page
+from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.operations import Put
+from raftcache.statemachine.tables.changes import Change, ChangeKind
+from raftcache.v1.watch_pb2 import WatchCreate
+from tests.framework.nodes.cluster import Nodes, administer
+from tests.framework.nodes.watch_stream import GATEWAY, Stream
+from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
+
+
+@pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
+def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int) -> None:
+    """etcd #18089 and #19179 lost the event at the boundary."""
+    nodes = cluster(watch_history_bytes=CHUNK_BYTES * 3 // 2)
+    keys = put_many(nodes, 4, CHUNK_BYTES // 2)
+    gone, kept = (watching(nodes[at], position=Position(77, [(0, SLOT_COUNT, seen)]).encode()) for seen in (1, 2))
+    assert ("COMPACTED", keys[2:]) == (gone.last.error.reason, kept.keys())
+
+
+def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
+    """It sees no other namespace, ends with its own, and cannot resume in a new one of the same name."""
+    nodes = Nodes(1)
+    node = nodes.lead()
+    namespaces = NamespaceAdministrator(node.host)
+    routes = SimpleNamespace(
+        cluster=GATEWAY.routes.cluster,
+        namespace=lambda name: node.engine.places.directory.namespaces.named(name).number,
+    )
+    administer(nodes, namespaces.create("n", NamespaceChange()))
+    default, named = watching(node), Stream(node, replace(GATEWAY, routes=routes)).watch(namespace="n")
+    nodes.ask(node, Put(b"named", b"", namespace=routes.namespace("n")))
+    nodes.put(node, b"default")
+    assert ([b"default"], [b"named"]) == (default.keys(), named.keys())
+    administer(nodes, namespaces.drop("n"))
+    administer(nodes, namespaces.create("n", NamespaceChange()))
+    nodes.tick()
+    assert ("", "NAMESPACE_NOT_FOUND") == (default.last.error.reason, named.last.error.reason)
+    assert "dropped" in named.watch(namespace="n", position=named.last.position).last.error.message
+
+
+def test_a_stream_that_breaks_during_a_delivery_frees_its_room() -> None:
+    """etcd #18879 and #6134: watchers that vanished together blocked new ones, and leaked."""
+    nodes = Nodes(1, watch_cursors_max=62)
+    node = nodes.lead()
+    stream = Stream(node)
+    for number in range(50):
+        stream.watch(number)
+    nodes.put(node, b"k", run=False)
+    while not stream.unread:
+        assert node.scheduler.step()
+    stream.ask(49, cancel=True)
+    assert [] == stream.keys(49)
+    stream.handler.cancel()
+    assert not node.engine.watches.watchers
+    stream = watching(node)
+    assert put_many(nodes, 1, 1) == stream.keys()
+
+
+def test_one_stream_leaves_watchers_to_others() -> None:
+    """A stream is refused at four fifths of the node's watchers, and when it breaks they are all ended, if not in one turn."""
+    nodes = Nodes(1, watch_cursors_max=100)
+    node = nodes.lead()
+    greedy = Stream(node)
+    for number in range(100):
+        greedy.ask(number, create=WatchCreate())
+    assert 20 == [response.error.reason for response in greedy.read()].count("OVERLOADED")
+    assert watching(node).last.created
+    greedy.handler.cancel()
+    assert len(node.engine.watches.watchers) > 1
+    nodes.run()
+    assert 1 == len(node.engine.watches.watchers)
+
+
+def test_a_full_stream_gets_no_progress_marks() -> None:
+    """Nothing would bound them."""
+    nodes = Nodes(1)
+    stream = watching(nodes.lead(), progress_ms=1)
+    put_many(nodes, 1, 300_000)
+    nodes.tick(5)
+    assert 1 == len(stream.unread)
+
+
+def test_the_position_of_an_event_covers_it() -> None:
+    """Whoever resumes there does not get it again."""
+    nodes = Nodes(1)
+    stream = watching(nodes.lead())
+    put_many(nodes, 1, 1)
+    assert [] == watching(nodes[1], position=stream.last.position).keys()
+
+
+def test_a_page_is_cut_between_revisions() -> None:
+    """The second half of a revision would count as seen."""
+    changes = [Change(ChangeKind.PUT, 0, b"k", revision, None, bytes(PAGE_BYTES)) for revision in (1, 1, 3)]
+    assert [Page(0, 1, changes[:2]), Page(1, 4, changes[2:])] == Page(0, 4, changes).parts()

@@ -1,0 +1,88 @@
+"""Watchers on a busy node, and watchers that try to keep it busy."""
+
+import pytest
+
+from raftcache.shard.request import Request
+from raftcache.shard.watch import hub
+from raftcache.shard.watch.watcher import Selection
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
+from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.operations import PutMany
+from raftcache.v1.watch_pb2 import WatchCreate
+from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, Asked, Node, Nodes
+from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, resumed, watching
+
+
+def submit_puts(node: Node, count: int) -> None:
+    puts = PutMany([b"k%d" % number for number in range(count)], [b""] * count)
+    request = Request(None, puts, SHARD_WIDE, node.clock.monotonic_ns() + TIMEOUT_NS, shard=SHARD)
+    node.engine.submit([request], Asked(request))
+
+
+@pytest.mark.interpreted
+def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A turn passes on as many changes as it has applied, however many that is."""
+    monkeypatch.setattr(hub, "COST_PER_TURN", 256)
+    nodes = Nodes(1, watch_history_bytes=2 << 20)
+    node = nodes.lead()
+    stream = watching(node, key=b"quiet")
+    for _ in range(8):
+        revision = node.replica().machine.revision
+        submit_puts(node, 3000)
+        while node.replica().machine.revision == revision:
+            assert node.scheduler.step()
+    nodes.put(node, b"quiet")
+    assert ("", [b"quiet"]) == (stream.last.error.reason, stream.keys())
+
+
+@pytest.mark.interpreted
+def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the watchers there fall behind a writer that sends one batch per round trip."""
+    nodes = cluster()
+    stream = watching(nodes[WITHOUT_REPLICA])
+    exchange = nodes[WITHOUT_REPLICA].engine.watches.exchange
+    asked, ask = set(), exchange._ask
+    monkeypatch.setattr(exchange, "_ask", lambda fetch: asked.add(fetch.after) or ask(fetch))
+    submit_puts(nodes[LEADER], 1500)
+    assert (1500, {1500}) == (len(stream.keys()), asked)
+
+
+@pytest.mark.interpreted
+def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ranges without a common prefix must each be compared with every change."""
+    node = Nodes(1).lead()
+    stream = watching(node, key=b"quiet")
+    for number in range(1, 200):
+        stream.watch(number, lo=b"x%d" % number)
+    compared = []
+    monkeypatch.setattr(Selection, "matches", lambda *_: compared.append(1))
+    submit_puts(node, 300)
+    while node.scheduler.step():
+        assert len(compared) < 10_000
+        compared.clear()
+
+
+def test_a_position_of_thousands_of_spans_is_refused() -> None:
+    """Each span costs memory, and time for every event."""
+    position = Position(77, [(slot, slot + 1, 0) for slot in range(SLOT_COUNT)]).encode()
+    assert "INVALID_REQUEST" == watching(Nodes(1).lead(), position=position).last.error.reason
+
+
+def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
+    """They count against no limit, and may come faster than they are confirmed."""
+    node = Nodes(1).lead()
+    stream = watching(node)
+    for _ in range(10):
+        stream.ask(1, create=WatchCreate())
+        stream.ask(1, cancel=True)
+    assert not node.engine.watches._feeds[SHARD].unconfirmed
+
+
+@pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
+def test_a_watcher_that_fell_behind_is_compacted_once(at: int) -> None:
+    """The position that comes with the error is the shard's newest, also where nobody has followed the shard meanwhile."""
+    nodes = cluster(watch_history_bytes=200_000)
+    stream = watching(nodes[at])
+    put_many(nodes, 20, 50_000)
+    assert "COMPACTED" == stream.last.error.reason
+    assert put_many(nodes, 1, 1) == resumed(nodes[at], stream).keys()

@@ -1,0 +1,1 @@
+"""The invariants that every seed must keep."""

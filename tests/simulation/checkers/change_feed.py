@@ -1,0 +1,56 @@
+"""A picture of each replica's keys, made of changes alone. Held against the records, it finds a path that writes without
+saying so, and one that says so wrongly: whatever follows a shard's state by its changes would be wrong with it.
+"""
+
+from __future__ import annotations
+
+from raftcache.ids import Index
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, table_end
+from raftcache.statemachine.tables.changes import Changes
+from raftcache.statemachine.tables.leases import MEMBERS
+
+
+class Picture:
+    """The keys of one machine: as they were when it was first seen, and changed since by what it tells."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self._keys = _stored(machine)
+        """By record key: revision and value."""
+        self._index = machine.applied_index
+        self._problem = ""
+        machine.subscribe(self._take)
+
+    def _take(self, index: Index, changes: Changes) -> None:
+        revisions = [change.revision for change in changes]
+        being_applied = self.machine.applied_index + self.machine.mid_entry
+        if index <= self._index or index != being_applied or revisions != sorted(revisions):
+            self._problem = f"changes of {index} at revisions {revisions}, after {self._index}"
+        self._index = self.machine.applied_index
+        for change in changes:
+            key = data_prefix(change.namespace) + change.key
+            replaced, _ = self._keys.pop(key, (0, b""))
+            before, after = change.before(), change.after()
+            if (before.mod_revision if before else 0) != replaced:
+                self._problem = f"{change} of {index} replaces revision {replaced}"
+            if after is not None:
+                self._keys[key] = after.mod_revision, after.value
+
+    def problem(self) -> str:
+        """How it differs from the records; empty if it does not."""
+        stored = _stored(self.machine)
+        if not self._problem and stored != self._keys:
+            wrong = sorted(dict(stored.items() ^ self._keys.items()))
+            self._problem = f"by the changes up to {self._index}, {wrong[:5]} are not as stored"
+        return self._problem
+
+
+def _stored(machine: Machine) -> dict[bytes, tuple[int, bytes]]:
+    keys = {}
+    for key, record in machine._keys.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+        if key.startswith(data_prefix(MEMBERS)):  # They follow from the keys, and are not told.
+            continue
+        entry = decode_record(key, record)
+        keys[key] = entry.mod_revision, entry.value
+    return keys

@@ -1,0 +1,50 @@
+"""The invariant of sleep, by what the world knows. Clients seldom notice a violation: their requests wake the sleeper.
+
+overslept    a follower sleeps on although no leader of its term reaches it, or a leader although no majority does
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftcache.node.engine import Engine
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.settings import MS
+
+if TYPE_CHECKING:
+    from tests.simulation.world.world import World
+
+
+class Sleepers:
+    """Of one node."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._forsaken_ticks: dict[Replica, int] = {}
+
+    def check(self, engine: Engine) -> None:
+        """Before each tick."""
+        world, settings = self._world, engine.settings
+        before, self._forsaken_ticks = self._forsaken_ticks, {}
+        for replica in engine.replicas.values():
+            if not replica.asleep:
+                continue
+            world.ghost.count("ticks slept by leaders" if replica.leads else "ticks slept by followers")
+            if self._is_forsaken(engine, replica):
+                ticks = self._forsaken_ticks[replica] = before.get(replica, 0) + 1
+                slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)
+                on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * MS // settings.tick_ns + 2
+                if ticks > settings.election_timeout_ticks + on_its_way_ticks:
+                    world.fail("overslept", f"replica {replica.replica_id} of shard {replica.shard}, for {ticks} ticks")
+
+    def _is_forsaken(self, engine: Engine, replica: Replica) -> bool:
+        world, raft = self._world, replica.raft
+        found = [
+            node.engine.local(replica.shard)
+            for node in world.nodes.values()
+            if node.engine is not None and (node.node, engine.places.node) not in world.cuts
+        ]
+        heard = [each for each in found if each is not None and not each.stopped and each.raft.term == raft.term]
+        return (
+            2 * len(heard) <= len(raft.configuration.voters) if replica.leads else not any(each.leads for each in heard)
+        )

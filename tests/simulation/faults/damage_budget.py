@@ -1,0 +1,228 @@
+"""How much damage a world's disks may do. Damage is drawn blindly (`damage.py`), and done only if the plan's budget allows it.
+
+    "minority"    anything, on one node. The next node's turn comes when this one is whole again
+    "scattered"   the logs of all nodes at once, if each entry that is hit has a sound copy on another node, and it is known where
+                  the logs ended: a sound batch follows, and the hard state has been saved since
+    "beyond"      anything, anywhere
+
+Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must heal without an
+operator. Beyond them shards may stop and nodes may refuse to start, but no answer may be wrong.
+
+All three need a **witness**: something on the same disk says that the log was synced past the place where the damage begins, and
+the hard state does not go back to an older one. A single flipped bit needs no such proof, because no power cut leaves one: the rest of its
+batch is the witness. Damage without a witness leaves a disk that an honest power cut could have left, so
+no recovery can tell. The budget "unwitnessed" allows only that, to show that it does harm.
+
+Rule of this file: it judges by the bytes before and after, never by what the product's recovery makes of the damage.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftcache.errors import UnsupportedVersion
+from raftcache.ids import Index, NodeId, ShardId
+from raftcache.storage.wal.format import (
+    BATCH_MAGIC_BYTES,
+    BatchHeader,
+    Entries,
+    decode_records,
+    position_of,
+    read_batch,
+    segment_seed,
+)
+from raftcache.storage.wal.hard_state import _load, hard_state_paths
+from raftcache.storage.wal.segment import segment_numbers, segment_path
+from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedDisk
+from tests.simulation.checkers.durability import LOG, entry_survives
+from tests.simulation.faults.damage import DAMAGE, Files, Scene
+
+if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
+    from tests.simulation.world.world import World
+
+TARGETS = {"log": ".wal", "hard state": "/hard_state.", "checkpoint": "/checkpoints/"}
+"""What the paths of each kind of file contain."""
+DRAWS_MAX = 8
+"""Of one fault, until the budget allows one."""
+
+_EntryId = tuple[ShardId, Index, int]
+"""Shard, index, term."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Batch:
+    path: str
+    position: int
+    header: BatchHeader
+
+
+class Budget:
+    """See the module. One per world."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._name = world.plan.budget
+        self._wounds: dict[NodeId, set[str]] = {}
+        """Segments that have lost a batch, and damaged files of checkpoints."""
+        self._hit: set[tuple[NodeId, _EntryId]] = set()
+        """Copies that never count as sound again."""
+
+    def damage(self, node: SimulatedNode, *, target: str, kind: str, draw: Random) -> None:
+        """Does one of `DAMAGE` to one of `TARGETS`, or nothing."""
+        disk = node.disk
+        paths = [path for path in disk.paths() if TARGETS[target] in path and disk.size_of(path)]
+        if not paths or self._world.ghost.wal_of(node) is None or not self._may_suffer(node, target):
+            return
+        batches = _batches(disk, node.node)
+        for _ in range(DRAWS_MAX):
+            files = DAMAGE[kind](Scene(disk, draw.choice(paths), draw.choice(paths), draw))
+            files = {path: content for path, content in files.items() if content != disk.content(path)}
+            lost = _lost(disk, batches, files)
+            if (lost if target == "log" else files) and self._allows(node, files, batches, lost):
+                self._world.ghost.count(f"damage: {kind}")
+                self._do(node, files, lost)
+                return
+
+    def unrepaired(self) -> list[str]:
+        """Damaged segments that are still there. (A checkpoint that nobody needs may stay damaged.)"""
+        return [
+            f"node {node.node} still has the damaged {path}"
+            for node in self._world.nodes.values()
+            for path in self._open_wounds(node)
+            if TARGETS["log"] in path
+        ]
+
+    def _do(self, node: SimulatedNode, files: Files, lost: list[_Batch]) -> None:
+        self._hit |= {(node.node, entry) for entry in self._entries(node, lost)}
+        wounds = self._wounds.setdefault(node.node, set())
+        wounds.update([batch.path for batch in lost], [path for path in files if TARGETS["checkpoint"] in path])
+        for path, content in files.items():
+            node.disk.damage(path, content)
+            offsets = [batch.header.offset for batch in lost if batch.path == path]
+            self._world.note(node.node, f"damaged {path} {offsets[:1]}..{offsets[-1:]}")
+        self._world.ghost.count("damage while it runs" if node.host is not None else "damage while it is down")
+        current = node.engine.wal._tail.current if node.engine is not None else None
+        if current is not None and not node.disk.exists(current.path):
+            # Else all that it writes from now on would be lost as well, which no budget has allowed.
+            node.end("its open segment is gone", "kill", 1)
+
+    def _may_suffer(self, node: SimulatedNode, target: str) -> bool:
+        if self._name == "minority":
+            return all(self._whole(other) for other in self._world.nodes.values() if other is not node)
+        return self._name != "scattered" or target != "checkpoint"
+
+    def _whole(self, node: SimulatedNode) -> bool:
+        if node.node not in self._wounds:
+            return True
+        engine = node.engine
+        if engine is None or self._open_wounds(node) or engine.lifecycle.not_serving():
+            return False
+        return all(each.raft.vote_floor is None and not each.raft.snapshot_wanted for each in engine.replicas.values())
+
+    def _open_wounds(self, node: SimulatedNode) -> list[str]:
+        return sorted(filter(node.disk.exists, self._wounds.get(node.node, ())))
+
+    def _allows(self, node: SimulatedNode, files: Files, batches: list[_Batch], lost: list[_Batch]) -> bool:
+        platter = node.disk.survivor()
+        before = self._hard_states(node, platter)
+        for path, content in files.items():
+            if platter.exists(path):
+                platter.damage(path, content)
+        after = self._hard_states(node, platter)
+        if not after:
+            return self._name == "beyond"
+        gone = set(lost)
+        vouched = min(watermark for _, watermark in after)
+        sound = [
+            batch
+            for batch in batches
+            if batch not in gone and node.disk.survives(batch.path, batch.header.offset, batch.header.end)
+        ]
+        beginnings = [
+            batch.position
+            for previous, batch in zip([None, *batches], batches, strict=False)
+            if batch in gone and previous not in gone
+        ]
+        proven = max([vouched, *[batch.header.synced_upto for batch in sound]])
+        shown = max(beginnings, default=-1) < proven or _is_one_flipped_bit(node.disk, files, lost)
+        witnessed = max(after) == max(before, default=None) and shown
+        if self._name == "unwitnessed":
+            return not witnessed
+        if self._name != "scattered" or not witnessed:
+            return witnessed
+        ends_known = all(batch.position < min(vouched, sound[-1].position if sound else 0) for batch in lost)
+        return ends_known and all(
+            any(self._holds(other, entry) for other in self._world.nodes.values() if other is not node)
+            for entry in self._entries(node, lost)
+        )
+
+    def _hard_states(self, node: SimulatedNode, platter: SimulatedDisk) -> list[tuple[int, int]]:
+        """Sequence number and watermark of each copy that can be read."""
+        found: list[tuple[int, int]] = []
+        for copy, path in enumerate(hard_state_paths(LOG)):
+            try:
+                table = _load(platter, path, copy, cluster=self._world.cluster, node=node.node)
+            except UnsupportedVersion:
+                continue
+            if table is not None:
+                found.append((table.sequence, table.watermark))
+        return found
+
+    def _entries(self, node: SimulatedNode, batches: list[_Batch]) -> list[_EntryId]:
+        wal = self._world.ghost.wal_of(node)
+        assert wal is not None, "only nodes with a log are damaged"
+        return [
+            (wal.shard(record.replica), Index(index), term)
+            for batch in batches
+            for record in decode_records(node.disk.content(batch.path), batch.header, batch.path)
+            if isinstance(record, Entries) and record.replica in wal.replicas()
+            for index, term in enumerate(record.terms, record.first_index)
+        ]
+
+    def _holds(self, node: SimulatedNode, entry: _EntryId) -> bool:
+        """Whether the node has a sound copy, or a checkpoint in its place."""
+        shard, index, term = entry
+        wal = self._world.ghost.wal_of(node)
+        if wal is None or (node.node, entry) in self._hit:
+            return False
+        return any(
+            index <= log.start_index
+            or (log.term(index) == term and (node.engine is None or entry_survives(node.disk, wal, log.replica, index)))
+            for log in map(wal.log, wal.replicas())
+            if log.shard == shard
+        )
+
+
+def _batches(disk: SimulatedDisk, node: NodeId) -> list[_Batch]:
+    """All with a right checksum, in the order of the log."""
+    found = []
+    for number in segment_numbers(disk, LOG):
+        path, seed = segment_path(LOG, number), segment_seed(node, number)
+        content = disk.content(path)
+        magic = 3
+        while (magic := content.find(BATCH_MAGIC_BYTES, magic + 1)) >= 0:
+            if (header := read_batch(content, magic - 4, seed)) is not None:
+                found.append(_Batch(path, position_of(number, header.offset), header))
+    return found
+
+
+def _is_one_flipped_bit(disk: SimulatedDisk, files: Files, lost: list[_Batch]) -> bool:
+    """Whether the damage changes one bit of one batch that is on the platter, and leaves no new sector of zeros."""
+    if len(files) != 1 or len(lost) != 1 or not disk.survives(lost[0].path, lost[0].header.offset, lost[0].header.end):
+        return False
+    before, after = disk.content(lost[0].path), files[lost[0].path] or b""
+    changed = int.from_bytes(before, "little") ^ int.from_bytes(after, "little")
+    sector = (changed.bit_length() - 1) // 8 // SECTOR_BYTES * SECTOR_BYTES
+    return len(before) == len(after) and changed.bit_count() == 1 and any(after[sector : sector + SECTOR_BYTES])
+
+
+def _lost(disk: SimulatedDisk, batches: list[_Batch], files: Files) -> list[_Batch]:
+    before = {path: disk.content(path) for path in files}
+
+    def differs(path: str, part: slice) -> bool:
+        return path in files and before[path][part] != (files[path] or b"")[part]
+
+    return [batch for batch in batches if differs(batch.path, slice(batch.header.offset, batch.header.end))]

@@ -1,0 +1,547 @@
+"""What one seed will do: rates, settings and the script of its faults, all drawn before anything runs.
+
+Rules of this file:
+- a plan is data. The same seed draws the same plan, and a plan can be run in part: that is what shrinks a failure;
+- *swarm*: each kind of fault and each unusual setting is on in some seeds and off in others, and its rate is the seed's.
+  Faults that are all on at once hide each other's bugs;
+- *legal but rare* choices ("buggify") need no hook in the product: its settings go down to one command per entry and one
+  message in flight, its random numbers are injected (`Extremes` draws their ends), its ticks come when the world says so,
+  and some faults here are calls that are legal at any moment (a campaign, a checkpoint, a state that is given up).
+
+Faults that nobody promises to survive are kept within their budget: see `damage_budget.py`. In worlds without one, bits flip on
+one node at most (`inject.py`).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from raftcache.catalog.placement import Site
+from raftcache.catalog.settings import ClusterSettings
+from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
+from raftcache.shard.settings import MS, EngineSettings
+from tests.simulation.faults.damage import DAMAGE
+
+SAFETY_MS = 8_000
+"""Simulated time under faults."""
+ENDS = ("kill", "cut", "torn")
+"""How a node ends: kill -9 (nothing is lost), a power cut (all that was not synced), one that tears (a random part)."""
+PROMISES = ("VoteReply", "AppendReply", "RequestVote", "Append", "InstallSnapshot", "TimeoutNow")
+"""Messages after which a node may be made to end at once."""
+BUDGETS = ("minority", "scattered", "beyond")
+FIRST_LEASED_SEED = 1_798_236_000
+"""Earlier seeds keep their plans: tests name some."""
+FIRST_DAMAGED_SEED = 1060
+"""Lower seeds have no budget for damage: tests name them for other faults."""
+
+
+class Extremes(random.Random):
+    """A source of random numbers that prefers the ends of a range: rare choices become usual, and stay legal."""
+
+    def randint(self, a: int, b: int) -> int:
+        luck = self.random()
+        return a if luck < 0.3 else b if luck < 0.4 else super().randint(a, b)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One thing that goes wrong, at one moment."""
+
+    at_ms: int
+    kind: str
+    node: int = 0
+    """The node concerned; 0: all of them, or none in particular."""
+    to: int = 0
+    """The other node, where there are two."""
+    for_ms: int = 0
+    how: str = ""
+    number: int = 0
+    """What `kind` makes of it: a random number to choose by, operations to wait, milliseconds to jump."""
+
+    def __str__(self) -> str:
+        who = f" n{self.node}" if self.node else ""
+        other = f"->n{self.to}" if self.to else ""
+        rest = [self.how] if self.how else []
+        if self.for_ms:
+            rest.append(f"for {self.for_ms} ms")
+        if self.number:
+            rest.append(f"[{self.number}]")
+        return f"{self.at_ms:6} ms  {self.kind}{who}{other} {' '.join(rest)}".rstrip()
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """See the module."""
+
+    seed: int
+    nodes: int
+    """First members. Each shard has three voters; with more nodes than that, shards lie apart from the catalog."""
+    spares: int
+    """Nodes that wait to be taken in."""
+    shards: int
+    loss: float
+    duplicate: float
+    delay_ms_max: int
+    reorder: bool
+    """Messages overtake each other, as they never do on one connection."""
+    sync_ms_max: int
+    """A sync in its thread takes up to this long."""
+    turn_us_max: int
+    """How late a node's loop may be with what was asked for "soon"; 0: never."""
+    slow_node_ticks: int
+    """Per cent by which the first node's ticks are longer than they should be."""
+    operate_every_ms: int
+    """How often the operator does something; 0: there is none."""
+    cancels: float
+    """Share of the membership changes in progress that he gives up when he comes by."""
+    degraded: str
+    """What is wrong with the first node for good, while others fail and while they heal: "slow disk", "full disk", "hanging disk"
+    (it does not answer once the others have healed) or ""."""
+    restless: bool
+    """Clients do not stop when everything has healed: who is behind must catch up beside them."""
+    clients: int
+    client_timeout_ms: int
+    """After which a client leaves an operation without an answer, and goes on through another node."""
+    faithful: bool
+    """Clients stay with a node as long as it answers, deposed or not; else each operation goes through any."""
+    counters: int
+    pipelines: int
+    """Clients with several commands in flight under a session."""
+    pipeline_window: int
+    pause_ms_max: int
+    """Between two operations of a client."""
+    reads: float
+    """Share of reads among what the clients do."""
+    value_bytes_max: int
+    """Values have up to this many bytes more than they need: what is torn must be longer than a sector."""
+    extremes: bool
+    left_out: str
+    """What becomes of the minority that is not healed in the liveness phase: it stays "down", "cut" off, or is "none"."""
+    one_at_a_time: bool
+    """What takes a node away for a while does not happen while another is away: a majority goes on, and the one that comes
+    back has missed something."""
+    flips_node: int
+    """The node whose files bits flip in; 0: none. At most one, so that the others hold what it loses."""
+    settings: EngineSettings
+    clones: bool = False
+    """A node's directory is copied, and a process started on the copy: beside the node, or in its place."""
+    read_leases: bool = False
+    """Leaders answer reads by their lease."""
+    clock_drift_percent: int = 0
+    """How much faster or slower than the world's some nodes' clocks run."""
+    births_ms: tuple[int, ...] = ()
+    """When new shards are added."""
+    features: tuple[str, ...] | None = None
+    """Names in `features.FEATURES`; None: the seed decides."""
+    budget: str = ""
+    """How much damage disks may do: see `damage_budget.py`."""
+    planner: bool = False
+    """The planner runs, and an operator files ops: see `jobs.py`."""
+    zones: int = 1
+    moves_max: int = 8
+    faults: tuple[Fault, ...] = ()
+    safety_ms: int = SAFETY_MS
+
+    def cluster_settings(self) -> ClusterSettings:
+        """The planner is either impatient or off."""
+        settings = ClusterSettings(read_leases=self.read_leases, ops_moves_max=self.moves_max)
+        if self.planner:
+            return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
+        return replace(settings, heal=False, balance=False, balance_leaders=False)
+
+    def site_of(self, node: int) -> Site:
+        """With the planner, the last spare shares the host of the first node."""
+        host = 1 if node == self.nodes + self.spares else node
+        return Site(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Site()
+
+    def may_refuse(self) -> bool:
+        """Whether a node may find damage with which it does not start."""
+        return self.budget == "beyond"
+
+    def only(self, chosen: list[int]) -> Plan:
+        """The same plan with these of its faults."""
+        return replace(self, faults=tuple(self.faults[place] for place in sorted(set(chosen))))
+
+
+@dataclass(slots=True)
+class _Script:
+    """Draws the moments of one kind of fault after the other."""
+
+    draw: random.Random
+    safety_ms: int
+    faults: list[Fault] = field(default_factory=list)
+
+    def every(self, mean_ms: int, make: Callable[[int], Fault]) -> None:
+        if not mean_ms:
+            return
+        at_ms = self.draw.randrange(2 * mean_ms)
+        while at_ms < self.safety_ms:
+            self.faults.append(make(at_ms))
+            at_ms += 1 + self.draw.randrange(2 * mean_ms)
+
+
+def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
+    """The plan of a seed. Unless a `budget` is given, a third of the seeds draw one, a fifth the planner, and a tenth are `leased`."""
+    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
+        return leased(seed, safety_ms)
+    if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
+        budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
+        planner = not budget and random.Random(f"planner {seed}").random() < 0.3
+    plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
+    plan = _with_damage(plan, budget) if budget else plan
+    return sleepy(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+
+
+def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
+    """Reads by lease on a quick network, where leaders are replaced behind their backs and little else happens."""
+    draw, plan = random.Random(f"leased {seed}"), _draw_plan(seed, safety_ms)
+    script = _Script(draw, safety_ms)
+    script.every(1_500, lambda t: Fault(t, "isolate leader", for_ms=1_500, number=draw.getrandbits(8)))
+    script.every(2_000, lambda t: Fault(t, "pause leader", for_ms=2_000, how="cut", number=draw.getrandbits(8)))
+    script.every(3_000, lambda t: Fault(t, "crash", draw.randint(1, plan.nodes), for_ms=10, how=draw.choice(ENDS)))
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        read_leases=True,
+        settings=replace(plan.settings, election_timeout_ticks=draw.choice([5, 5, 10]), heartbeat_ticks=1),
+        clones=False,
+        flips_node=0,
+        features=(),
+        loss=min(plan.loss, 0.02),
+        sync_ms_max=min(plan.sync_ms_max, 5),
+        delay_ms_max=min(plan.delay_ms_max, 5),
+        pause_ms_max=40,
+        reads=0.5,
+        counters=0,
+        pipelines=0,
+    )
+
+
+def sleepy(plan: Plan) -> Plan:
+    """Groups fall asleep at once, and clients pause for long enough that faults meet them asleep."""
+    draw = random.Random(f"sleepy {plan.seed}")
+    # Between dense faults nobody falls asleep. Damage and copies keep theirs, which depend on each other.
+    faults = [
+        fault
+        for fault in plan.faults
+        if plan.budget or plan.clones or fault.kind == "lose" or (fault.at_ms > 3_000 and draw.random() < 0.2)
+    ]
+    kind, (node, to) = draw.choice(["isolate", "isolate", "cut one way"]), draw.sample(range(1, plan.nodes + 1), 2)
+    faults.append(Fault(draw.randrange(2_500, 4_000), kind, node, to=to, for_ms=5_000))
+    return replace(
+        plan,
+        settings=replace(plan.settings, sleep_after_ticks=draw.choice([1, 1, 3])),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        features=draw.choice([(), (), plan.features]),
+        operate_every_ms=5 * plan.operate_every_ms,
+        loss=min(plan.loss, 0.05),
+        sync_ms_max=min(plan.sync_ms_max, 100),
+        delay_ms_max=min(plan.delay_ms_max, 50),
+        pause_ms_max=draw.choice([2_000, 6_000]),
+        clients=2,
+        counters=draw.choice([0, 0, 1]),
+        pipelines=0,
+    )
+
+
+def _with_planner(plan: Plan) -> Plan:
+    """Few clients, two spares, and mostly a node that is lost. Faults also hit the spares, and aim at the catalog's leader."""
+    draw = random.Random(f"steered {plan.seed}")
+    plan = replace(plan, nodes=draw.choice([3, 3, 4, 5]), spares=2, flips_node=0, operate_every_ms=1)
+    share = draw.choice([0.2, 0.5, 1])
+    script = _Script(draw, plan.safety_ms, [fault for fault in _faults(plan, draw) if draw.random() < share])
+    script.every(8_000, lambda t: Fault(t, "crash leader", for_ms=draw.choice([200, 3_000]), how=draw.choice(ENDS)))
+    if draw.random() < 0.8:
+        script.faults.append(Fault(draw.randrange(plan.safety_ms), "lose", draw.randint(1, plan.nodes + plan.spares)))
+    return replace(
+        plan,
+        planner=True,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        shards=draw.choice([2, 4]),
+        zones=draw.choice([1, 2, 3]),
+        moves_max=draw.choice([1, 8]),
+        # A move takes a dozen round trips and syncs.
+        loss=min(plan.loss, 0.05),
+        delay_ms_max=min(plan.delay_ms_max, draw.choice([10, 100])),
+        sync_ms_max=min(plan.sync_ms_max, draw.choice([20, 100])),
+        clients=2,
+        counters=1,
+        pipelines=0,
+        pause_ms_max=400,
+        operate_every_ms=0,
+        births_ms=(),
+        clones=False,
+        degraded="",
+        slow_node_ticks=0,
+        left_out="down",
+    )
+
+
+def _with_damage(plan: Plan, budget: str) -> Plan:
+    """Rounds of damage beside the plan's other faults. Its victims are down meanwhile, or end soon after, or run on."""
+    draw = random.Random(f"damage {plan.seed}")
+    faults = [fault for fault in plan.faults if fault.kind not in ("flip", "copy", "clone")]
+    if draw.random() < 0.7:
+        # Damage tells little where nothing gets written.
+        faults = [fault for fault in faults if fault.at_ms > 2_500 and draw.random() < 0.4]
+        plan = replace(plan, loss=min(plan.loss, 0.01), delay_ms_max=10, sync_ms_max=20)
+    kinds = draw.sample(sorted(DAMAGE), draw.choice([2, 5, len(DAMAGE)]))
+    targets = draw.choice([["log"], ["log", "log", "log", "hard state", "checkpoint"]])
+    for at_ms in range(plan.safety_ms - 200, 3_000, -draw.choice([900, 2_500, 4_000])):
+        stop_ms = draw.choice([-1, -1, 100, None])
+        victims = {"minority": 1, "beyond": draw.randint(1, plan.nodes)}.get(budget, plan.nodes)
+        for node in draw.sample(range(1, plan.nodes + 1), victims):
+            if stop_ms is not None:
+                faults.append(Fault(at_ms + stop_ms, "crash", node, for_ms=50, how=draw.choice(ENDS)))
+            faults += [
+                Fault(
+                    at_ms, f"damage {draw.choice(targets)}", node, how=draw.choice(kinds), number=draw.getrandbits(30)
+                )
+                for _ in range(draw.choice([1, 2, 4]))
+            ]
+    if budget == "scattered":
+        # An operator might remove the replica that has the last copy.
+        plan = replace(plan, operate_every_ms=0)
+    return replace(
+        plan,
+        budget=budget,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        settings=replace(plan.settings, scrub_bytes_per_second=draw.choice([16 << 20, 64 << 20])),
+        pause_ms_max=120,
+        clients=2,
+        counters=1,
+        pipelines=0,
+        flips_node=0,
+        one_at_a_time=False,
+        # A repair may need every other node, and a new shard has no other node at first.
+        left_out="none",
+        degraded="",
+        births_ms=(),
+    )
+
+
+def _draw_plan(seed: int, safety_ms: int) -> Plan:
+    draw = random.Random(f"plan {seed}")
+    more = random.Random(f"more {seed}")
+    """For what came later: what `draw` makes of a seed stays."""
+    operated = draw.random() < 0.6
+    spares = draw.choice([1, 2]) if operated else 0
+    nodes = more.choice([3, 3, 3, 5, 7])
+    delay_ms_max = draw.choice([1, 1, 10, 100, 400])
+    sync_ms_max = draw.choice([2, 20, 100, 500])
+    flips = not operated and draw.random() < 0.45
+    plan = Plan(
+        seed=seed,
+        nodes=nodes,
+        spares=spares,
+        shards=draw.choice([1, 2, 2, 3]),
+        loss=draw.choice([0.0, 0.0, 0.01, 0.05, 0.2]),
+        duplicate=draw.choice([0.0, 0.0, 0.02, 0.2]),
+        delay_ms_max=delay_ms_max,
+        reorder=draw.random() < 0.4,
+        sync_ms_max=sync_ms_max,
+        turn_us_max=draw.choice([0, 0, 1_000, 20_000]),
+        slow_node_ticks=draw.choice([0, 0, 5, 20]),
+        operate_every_ms=draw.choice([150, 600]) if operated else 0,
+        cancels=more.choice([0.2, 0.2, 0.7]),
+        degraded=more.choice(["", "", "" if flips else "hanging disk", "slow disk", "" if flips else "full disk"]),
+        restless=more.random() < 0.5,
+        clients=draw.choice([2, 4, 6]),
+        client_timeout_ms=draw.choice([400, 1_000, 3_000]),
+        faithful=draw.random() < 0.5,
+        counters=draw.choice([1, 3]),
+        pipelines=more.choice([0, 1, 2]),
+        pipeline_window=more.choice([2, 8]),
+        pause_ms_max=draw.choice([5, 40, 120]),
+        reads=draw.choice([0.2, 0.5, 0.8]),
+        value_bytes_max=draw.choice([1, 700, 6_000]),
+        extremes=draw.random() < 0.5,
+        left_out=draw.choice(["down", "cut", "cut", "none"]),
+        one_at_a_time=draw.random() < 0.6,
+        flips_node=draw.randint(1, nodes) if flips else 0,
+        settings=_settings(draw, slow=max(delay_ms_max, sync_ms_max) > 200),
+        safety_ms=safety_ms,
+    )
+    if plan.degraded:
+        # A sync on the loop takes no simulated time. And where the disk stays full, or hangs, the others must be a majority.
+        settings = replace(plan.settings, sync_inline_below_ns=-1)
+        left_out = plan.left_out if plan.degraded == "slow disk" else "none"
+        plan = replace(plan, settings=settings, left_out=left_out)
+    faults = list(_faults(plan, draw))
+    if plan.operate_every_ms:
+        # Answers of learners must not count: for a while the leader hears nobody else.
+        script = _Script(more, plan.safety_ms, faults)
+        script.every(
+            more.choice([500, 1_500]), lambda t: Fault(t, "alone with learner", for_ms=more.choice([3_000, 4_500]))
+        )
+    clones = random.Random(f"clones {seed}")
+    if not operated and clones.random() < 0.5:
+        plan = replace(plan, clones=True)
+        for at_ms in range(500, plan.safety_ms - 3_000, 2_500):
+            # One start between the copy and its use: the number of starts tells nothing then.
+            node = clones.randint(1, nodes)
+            faults += [
+                Fault(at_ms, "copy", node),
+                Fault(at_ms + 1 + clones.choice([0, 300]), "crash", node, for_ms=200, how=clones.choice(ENDS)),
+                Fault(at_ms + clones.choice([2_000, 3_000]), "clone", node, for_ms=clones.choice([0, 2_000, 2_000])),
+            ]
+    births = random.Random(f"births {seed}")
+    if operated and births.random() < 0.3:
+        plan = replace(plan, births_ms=tuple(births.randrange(plan.safety_ms) for _ in range(2)))
+    leases = random.Random(f"leases {seed}")
+    plan = replace(
+        plan,
+        read_leases=leases.random() < 0.5,
+        clock_drift_percent=leases.choice([0, CLOCK_DRIFT_PERCENT_MAX // 2]),
+    )
+    if plan.read_leases:
+        # A lease is tried where its leader is cut off and does not know whether it was replaced.
+        script = _Script(leases, plan.safety_ms, faults)
+        script.every(1_500, lambda t: Fault(t, "isolate leader", for_ms=1_500, number=leases.getrandbits(8)))
+    return replace(plan, faults=tuple(sorted(faults, key=lambda fault: (fault.at_ms, str(fault)))))
+
+
+def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
+    patience_ns = draw.choice([300, 1_000]) * MS
+    # A timeout that no round trip keeps within elects nobody: the operator's mistake, and a seed without commands.
+    election_timeout_ticks = 10 if slow else draw.choice([5, 5, 10])
+    return EngineSettings(
+        patience_ns=patience_ns,
+        election_timeout_ticks=election_timeout_ticks,
+        heartbeat_ticks=election_timeout_ticks // 5,
+        sleep_after_ticks=0,
+        log_bytes_per_checkpoint=draw.choice([2_000, 20_000, 1 << 20]),
+        trailing_log_bytes=draw.choice([0, 1_000]),
+        log_bytes_max=draw.choice([200 << 10, 1 << 30]),
+        memtable_bytes=draw.choice([1, 3_000, 32 << 20]),
+        batches_in_flight_max=draw.choice([1, 2, 4]),
+        read_rounds_in_flight_max=draw.choice([1, 1, 3]),
+        entry_commands_max=draw.choice([1, 3, 100]),
+        sync_inline_below_ns=draw.choice([-1, -1, 1_000_000]),
+        append_bytes_max=draw.choice([1, 200, 1 << 20]),
+        inflight_messages_max=draw.choice([1, 3, 256]),
+        committed_bytes_per_ready=(page_bytes := draw.choice([1, 500, 4 << 20])),
+        # One command in a turn: everything else then happens in the middle of entries.
+        apply_bytes_per_turn=1 if page_bytes == 500 else 8 << 20,
+        uncommitted_bytes_max=draw.choice([500, 64 << 20]),
+        reads_pending_max=draw.choice([2, 1024]),
+        snapshots_out_max=draw.choice([1, 2]),
+        learner_lag_entries_max=draw.choice([0, 64]),
+        push_commits=draw.choice([True, False]),
+    )
+
+
+def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
+    script = _Script(draw, plan.safety_ms)
+    last = plan.nodes + plan.spares
+
+    def node() -> int:
+        return draw.randint(1, last)
+
+    def pair() -> tuple[int, int]:
+        a, b = draw.sample(range(1, last + 1), 2)
+        return a, b
+
+    calm = draw.choice([0.5, 0.7, 0.85])
+    """Of the kinds of fault, how many are off in this seed: a cluster that never gets anything done proves little."""
+
+    def rate(*means_ms: int) -> int:
+        return 0 if draw.random() < calm else draw.choice(means_ms)
+
+    def down() -> int:
+        return draw.choice([10, 200, 1_000, 3_000])
+
+    ends = draw.sample(ENDS, draw.randint(1, 3))
+
+    def end() -> str:
+        return draw.choice(ends)
+
+    def linked(at_ms: int, kind: str, for_ms: int, number: int = 0) -> Fault:
+        a, b = pair()
+        return Fault(at_ms, kind, a, b, for_ms, number=number)
+
+    # Ends of processes and machines.
+    script.every(rate(500, 2_000, 5_000), lambda t: Fault(t, "crash", node(), for_ms=down(), how=end()))
+    script.every(rate(4_000, 8_000), lambda t: Fault(t, "crash all", for_ms=down(), how=end()))
+    script.every(
+        rate(500, 2_000),
+        lambda t: Fault(t, "crash at write", node(), for_ms=down(), how=end(), number=draw.randrange(8)),
+    )
+    script.every(
+        rate(500, 2_000),
+        lambda t: Fault(
+            t, f"crash on {draw.choice(PROMISES)}", node(), for_ms=down(), how=end(), number=draw.randrange(3)
+        ),
+    )
+    # Disks.
+    script.every(rate(3_000, 8_000), lambda t: Fault(t, "failed sync", node()))
+    script.every(
+        rate(6_000), lambda t: Fault(t, "failed call", node(), how=draw.choice(["pwrite", "pread", "rename", "create"]))
+    )
+    script.every(
+        rate(2_000, 6_000),
+        lambda t: Fault(t, "full disk", node(), for_ms=draw.choice([200, 2_000]), number=draw.choice([0, 50_000])),
+    )
+    script.every(rate(2_000, 6_000), lambda t: Fault(t, "slow disk", node(), for_ms=draw.choice([100, 1_000, 3_000])))
+    if plan.flips_node:
+        what = ["checkpoint", "checkpoint", "hard state"]
+        script.every(
+            3_000,
+            lambda t: Fault(t, "flip", plan.flips_node, how=draw.choice(what), number=draw.getrandbits(30)),
+        )
+        if draw.random() < 0.9:
+            # Damage to the log ends the node for good where it is found, and that is where the log is read again.
+            at_ms = draw.randrange(plan.safety_ms // 2, plan.safety_ms - 1_000)
+            script.faults += [
+                Fault(at_ms, "flip", plan.flips_node, how="log", number=draw.getrandbits(30)),
+                Fault(at_ms + 1 + draw.choice([0, 50, 999]), "crash", plan.flips_node, for_ms=down(), how=end()),
+            ]
+    # The network.
+    script.every(rate(1_000, 4_000), lambda t: Fault(t, "isolate", node(), for_ms=draw.choice([300, 1_500, 4_000])))
+    script.every(rate(1_000, 4_000), lambda t: linked(t, "cut", draw.choice([300, 1_500, 4_000])))
+    script.every(rate(1_000, 4_000), lambda t: linked(t, "cut one way", draw.choice([300, 1_500, 4_000])))
+    script.every(
+        rate(2_000), lambda t: linked(t, "slow link", draw.choice([300, 2_000]), number=draw.choice([50, 500, 2_000]))
+    )
+    # Whoever leads: what happens to leaders tells more than what happens to others.
+    script.every(
+        rate(1_000, 3_000),
+        lambda t: Fault(t, "isolate leader", for_ms=draw.choice([700, 1_500, 3_000]), number=draw.getrandbits(8)),
+    )
+    script.every(
+        draw.choice([0, 2_500, 2_500, 5_000]),
+        lambda t: Fault(
+            t,
+            "pause leader",
+            # Long enough for another to be elected and to commit; seldom enough that there is another.
+            for_ms=draw.choice([1_500, 3_000, 4_500, 4_500]),
+            # Cut off as well, it wakes up and does not hear that it was replaced.
+            how=draw.choice(["", "cut", "cut"]),
+            number=draw.getrandbits(8),
+        ),
+    )
+    script.every(
+        rate(1_000, 3_000),
+        lambda t: Fault(t, "crash leader", for_ms=down(), how=end(), number=draw.getrandbits(8)),
+    )
+    if plan.operate_every_ms:
+        # A change of membership that its leader alone has: the next one truncates it.
+        script.every(
+            draw.choice([0, 1_000, 2_000]),
+            lambda t: Fault(t, "isolate on change", for_ms=draw.choice([2_000, 3_500])),
+        )
+    # Processes and clocks.
+    script.every(rate(2_000, 6_000), lambda t: Fault(t, "pause", node(), for_ms=draw.choice([150, 1_200, 3_000])))
+    script.every(
+        rate(1_000, 4_000),
+        lambda t: Fault(t, "clock", node(), number=draw.choice([-3_600_000, -5_000, 5_000, 3_600_000])),
+    )
+    # Legal at any moment.
+    script.every(rate(1_000, 4_000), lambda t: Fault(t, "campaign", node(), number=draw.getrandbits(8)))
+    script.every(rate(1_000, 4_000), lambda t: Fault(t, "checkpoint", node(), number=draw.getrandbits(8)))
+    script.every(rate(1_000, 4_000), lambda t: Fault(t, "lose state", node(), number=draw.getrandbits(8)))
+    script.every(rate(1_000, 4_000), lambda t: Fault(t, "disconnect", node(), number=draw.getrandbits(8)))
+    script.every(rate(2_000), lambda t: Fault(t, "transfer", node(), number=draw.getrandbits(8)))
+    return tuple(script.faults)

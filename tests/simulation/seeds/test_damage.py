@@ -1,0 +1,132 @@
+"""Disks that damage their files, within each budget; and the broken repairs that such worlds must catch."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from tests.framework.fakes.disk import SimulatedDisk
+from tests.shard.repair import test_log_repair
+from tests.simulation.faults.damage import DAMAGE, Scene
+from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan
+from tests.simulation.run import Verdict, run
+from tests.simulation.zoo import BUGS, broken
+
+
+def passed(budget: str, seeds: range) -> set[str]:
+    """What has happened in these worlds."""
+    happened: set[str] = set()
+    for seed in seeds:
+        verdict = damaged(seed, budget)
+        assert [] == [str(each) for each in verdict.problems], f"replay with: make sim SEED={seed} DAMAGE={budget}"
+        happened.update(verdict.tally)
+    return happened
+
+
+def damaged(seed: int, budget: str | None) -> Verdict:
+    return run(seed, draw_plan(seed, budget=budget))
+
+
+def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
+    """The first seed does, unless the product's events have changed since it was chosen."""
+    seeds = range(first_seed, first_seed + 100)
+    return any(problem.kind == invariant for seed in seeds for problem in damaged(seed, budget).problems)
+
+
+@pytest.mark.parametrize(("budget", "seeds"), [("minority", range(29, 31)), ("scattered", range(76, 78))])
+def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: range) -> None:
+    """No operator helps."""
+    assert {"limbo_left", "log_repaired"} <= passed(budget, seeds)
+
+
+@pytest.mark.slow
+def test_damage_beyond_the_budget_stops_shards_and_no_answer_is_wrong() -> None:
+    """Clients go on asking."""
+    assert "worlds with a stopped shard" in passed("beyond", range(90, 92))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("budget", BUDGETS)
+def test_each_budget_allows_every_kind_of_damage(budget: str) -> None:
+    """A budget that refused everything would prove nothing."""
+    kinds = {"damage while it runs", "damage while it is down", *(f"damage: {kind}" for kind in DAMAGE)}
+    assert set() == kinds - passed(budget, range(100, 160))
+
+
+def test_damage_without_a_witness_is_not_survived() -> None:
+    """The end of a log that vanishes without a trace looks like a torn tail, and the node forgets what it acknowledged."""
+    assert violates("forgotten", "unwitnessed", 29)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "invariant", "first_seed"),
+    [
+        ("damage_cut_silently", "forgotten", 27),
+        ("floor_not_persisted", "forgotten", 35),
+        ("gap_hides_nothing", "forgotten", 34),
+        ("one_hard_state_copy", "forgotten", 44),
+        ("checksum_without_segment", "forgotten", 72),
+        ("open_floor_stays", "convergence", 33),
+        ("segment_not_vacated", "convergence", 27),
+        ("no_mending", "liveness", 64),
+        ("remnants_dropped", "liveness", 64),
+    ],
+)
+def test_a_broken_repair_is_caught(bug: str, invariant: str, first_seed: int) -> None:
+    """By the invariant that it breaks."""
+    with broken(bug):
+        assert violates(invariant, BUGS[bug].habitat, first_seed)
+
+
+def flips_after_kills(seed: int) -> Verdict:
+    """A short world in which one node is killed under load again and again, and each time a bit of its log flips."""
+    faults: list[Fault] = []
+    for at_ms in range(3_000, 6_000, 1_000):
+        faults += [
+            Fault(at_ms - 1, "crash", 1, for_ms=50, how="kill"),
+            Fault(at_ms, "damage log", 1, how="flipped bit", number=seed + at_ms),
+        ]
+    return run(seed, replace(draw_plan(seed, budget="minority"), faults=tuple(faults), safety_ms=6_000))
+
+
+@pytest.mark.interpreted
+@pytest.mark.slow
+def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a_torn_tail() -> None:
+    """The first world in which a recovery that cuts the batch off forgets a promise passes with the real one."""
+    with broken("last_batch_taken_for_torn"):
+        seed = next(
+            seed for seed in range(27, 127) if "forgotten" in {each.kind for each in flips_after_kills(seed).problems}
+        )
+    verdict = flips_after_kills(seed)
+    assert [] == [str(each) for each in verdict.problems]
+    assert "limbo_left" in verdict.tally
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_limbo_without_need_is_caught() -> None:
+    """It loses nothing and heals, so no invariant of the simulator objects."""
+    with broken("checkpoint_bridges_no_gap"), pytest.raises(AssertionError, match="in_limbo"):
+        test_log_repair.test_damage_below_the_checkpoint_needs_no_other_replica()
+
+
+@pytest.mark.parametrize("kind", DAMAGE)
+def test_damage_reaches_the_platter(kind: str) -> None:
+    """A power cut does not undo it."""
+    draw = Random(kind)
+    disk = SimulatedDisk(draw)
+    disk.journals = True
+    for path in ("/a", "/b"):
+        file = disk.open(path, create=True)
+        for offset in range(0, 9_000, 900):
+            file.pwrite(draw.randbytes(900), offset)
+            file.fdatasync()
+    disk.fsync_directory("/")
+    sound = disk.content("/a")
+    content = DAMAGE[kind](Scene(disk, "/a", "/b", draw))["/a"]
+    disk.damage("/a", content)
+    disk.crash(draw, power_cut=True)
+    assert sound != content
+    assert content == (disk.content("/a") if disk.exists("/a") else None)

@@ -1,0 +1,33 @@
+"""Keys with a TTL under all faults of the simulator, and the broken builds that its invariants must catch."""
+
+import pytest
+
+from tests.simulation.run import run
+from tests.simulation.workloads.features import plan_with
+from tests.simulation.zoo import broken
+
+
+@pytest.mark.slow
+def test_nothing_expires_early_and_nothing_comes_back() -> None:
+    """Clocks are minutes apart, jump and drift; leaders crash and pause."""
+    verdicts = [run(seed, plan_with(seed, "ttl")) for seed in range(1, 5)]
+    assert [] == [problem for verdict in verdicts for problem in verdict.problems]
+    assert 20 < sum(verdict.tally.get("expired keys missed", 0) for verdict in verdicts)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "invariant"),
+    [
+        ("time_by_wall_clock", "expired early"),
+        ("renewal_not_logged", "expired early"),
+        ("expired_by_estimate", "expired by the log"),
+    ],
+)
+def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
+    """By the invariant that it breaks."""
+    with broken(bug):
+        found = next((each for seed in range(13, 50) for each in run(seed, plan_with(seed, "ttl")).problems), None)
+    assert found is not None, f"{bug} survived"
+    assert invariant == found.kind

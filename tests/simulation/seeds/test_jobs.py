@@ -1,0 +1,49 @@
+"""The planner and operators' ops under the simulator's faults, and the broken builds that their invariants must catch."""
+
+import pytest
+
+from tests.simulation.faults.plan import draw_plan
+from tests.simulation.run import Verdict, run
+from tests.simulation.zoo import broken
+
+
+def steered(seed: int) -> Verdict:
+    return run(seed, draw_plan(seed, planner=True))
+
+
+@pytest.mark.slow
+def test_a_cluster_heals_and_balances_under_faults() -> None:
+    """Short seeds run until both have happened."""
+    missing = {"op: heal done", "op: balance done"}
+    for seed in range(2, 20):
+        verdict = run(seed, draw_plan(seed, planner=True, safety_ms=2_000))
+        assert [] == verdict.problems, f"seed {seed}"
+        if not (missing := missing - verdict.tally.keys()):
+            return
+    pytest.fail(f"no seed had {missing}")
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("empty_learner_promoted", "live voters"),
+        ("hosts_ignored", "hosts"),
+        ("catalog_not_healed", "healing"),
+        ("balance_without_margin", "convergence"),
+    ],
+)
+def test_each_invariant_catches_a_broken_build(name: str, invariant: str) -> None:
+    """Within a few seeds."""
+    with broken(name):
+        assert invariant in (problem.kind for seed in range(1, 30) for problem in steered(seed).problems)
+
+
+@pytest.mark.long
+def test_a_read_error_in_the_log_is_a_reason_for_limbo() -> None:
+    """The checker once took it for limbo without damage."""
+    verdict = steered(1798206247)
+    assert [] == verdict.problems
+    assert any("limbo_left" in name for name in verdict.tally)

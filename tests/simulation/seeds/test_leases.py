@@ -1,0 +1,41 @@
+"""Leases and locks under all faults of the simulator, and the broken builds that its invariants must catch."""
+
+import pytest
+
+from tests.simulation.faults.plan import draw_plan
+from tests.simulation.run import run
+from tests.simulation.workloads.features import plan_with
+from tests.simulation.zoo import broken
+
+
+@pytest.mark.slow
+def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
+    """Clocks jump by minutes; leaders crash, and holders fall silent."""
+    verdicts = [run(seed, plan_with(seed, "lease", "lock")) for seed in range(1, 3)]
+    assert [] == [problem for verdict in verdicts for problem in verdict.problems]
+    for event in ("expired leases missed", "locks held"):
+        assert any(event in verdict.tally for verdict in verdicts), event
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "feature", "invariant"),
+    [
+        ("keep_alive_not_stored", "lease", "lease ended early"),
+        ("newest_claim_holds", "lock", "two holders"),
+        ("fence_not_raised", "lock", "fence passed"),
+    ],
+)
+def test_broken_leases_are_caught(bug: str, feature: str, invariant: str) -> None:
+    """By the invariant that they break."""
+    with broken(bug):
+        found = next((each for seed in range(1, 30) for each in run(seed, plan_with(seed, feature)).problems), None)
+    assert found is not None, f"{bug} survived"
+    assert invariant == found.kind
+
+
+@pytest.mark.long
+def test_an_outage_is_never_reported_as_negative() -> None:
+    """It was where the only voter that had kept counting lagged, and the checkers then took leases for ended early."""
+    assert [] == run(1798237498, draw_plan(1798237498, budget="scattered")).problems

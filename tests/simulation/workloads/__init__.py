@@ -1,0 +1,1 @@
+"""The clients and operators that use the simulated cluster."""

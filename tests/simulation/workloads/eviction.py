@@ -1,0 +1,115 @@
+"""A small namespace that evicts, while its policy and its limit change. The ghost sees to it that replicas agree.
+
+evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
+rewritten victim           a key was evicted though it was written after the leader chose it
+evicted without need       an entry evicted a key, and left the shard below its share
+in the end                 every shard is within its share, and every ranking has exactly the shard's keys
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+from raftcache.catalog.metadata import Directory
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.ids import Index
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
+from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces
+from raftcache.statemachine.tables.changes import ChangeKind, Changes
+from raftcache.statemachine.tables.namespaces import Eviction
+from tests.framework.statemachine.shard import commands_in
+from tests.simulation.workloads.feature import Feature, Outcome
+
+NAME = "evicting"
+KEYS = 24
+CLIENTS = 3
+TTL_MS = 1 << 36
+"""No key expires, whatever clocks do."""
+
+
+class Evicting(Feature):
+    """See the module."""
+
+    def start(self) -> None:
+        self._number = 0
+        self._followed: set[Machine] = set()
+        self._reads: dict[bytes, set[tuple[int, int]]] = {}
+        """Of each key: the revisions of its reads, each with that of the write that it found, or 0."""
+        self.later(100, self._configure)
+        for _ in range(CLIENTS):
+            self.later(500, self._use)
+
+    def unfinished(self) -> list[str]:
+        left = []
+        for replica, machine in self._states():
+            if self._number not in machine.namespaces.evicting:
+                continue
+            if machine.namespaces.is_over(self._number):
+                left.append(f"replica {replica.replica_id} is beyond its share")
+            stored = machine.table.records.keys(data_prefix(self._number), data_prefix(self._number + 1), KEYS)
+            ranking = machine.table.rankings.get(self._number)
+            if ranking is not None and sorted(ranking.victims(KEYS)) != [key[DATA_PREFIX_BYTES:] for key in stored]:
+                left.append(f"replica {replica.replica_id} ranks other keys than it has")
+        return left
+
+    def _states(self) -> Iterator[tuple[Replica, Machine]]:
+        for node in self.world.nodes.values():
+            for replica in node.engine.replicas.values() if node.engine is not None else ():
+                if replica.machine is not None and not replica.stopped:
+                    yield replica, replica.machine
+
+    def _configure(self) -> None:
+        policy = self.random.choice([Eviction.LRU, Eviction.LFU, Eviction.TTL])
+        change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
+
+        def changed(directory: Directory) -> Directory:
+            old = directory.namespaces
+            new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
+            return replace(directory, namespaces=new)
+
+        def done(outcome: object) -> None:
+            if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:
+                self._number = outcome.namespaces.named(NAME).number
+
+        if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
+            self.random.choice(engines).shared_directory.update(changed, done)
+        self.later(4_000 if self._number else 500, self._configure)
+
+    def _use(self) -> None:
+        if not self._number:
+            self.later(200, self._use)
+            return
+        for replica, machine in self._states():
+            if machine not in self._followed:
+                self._followed.add(machine)
+                machine.subscribe(partial(self._on_changes, replica, machine))
+        keys = [b"k%d" % number for number in self.random.sample(range(KEYS), 3)]
+        for key in keys[1:]:
+            self.later(10, partial(self.ask, Put(key, b"v", namespace=self._number), lambda outcome: None))
+        self.ask(Get(keys[0], self._number), partial(self._on_read, keys[0]))
+
+    def _on_read(self, key: bytes, outcome: Outcome) -> None:
+        if isinstance(outcome, GetResult):
+            written = outcome.entry.mod_revision if outcome.entry is not None else 0
+            reads = self._reads.setdefault(key, set())
+            if written and any(written <= at <= outcome.revision and found != written for at, found in reads):
+                self.world.fail("evicted value came back", f"{key!r} of revision {written}, at {outcome.revision}")
+            reads.add((outcome.revision, written))
+        self.later(150, self._use)
+
+    def _on_changes(self, replica: Replica, machine: Machine, index: Index, changes: Changes) -> None:
+        evicted = [
+            each.before() for each in changes if (each.kind, each.namespace) == (ChangeKind.EVICTED, self._number)
+        ]
+        if not evicted:
+            return
+        self.world.ghost.count("evictions applied")
+        (entry,) = replica.raft.log.entries(index, Index(index + 1), 0)
+        operations = [command.operation for command in commands_in(entry.data)]
+        chosen_at = max(each.chosen_at for each in operations if isinstance(each, Evict))
+        if any(victim is not None and victim.mod_revision > chosen_at for victim in evicted):
+            self.world.fail("rewritten victim", f"of {evicted}, chosen at revision {chosen_at}")
+        if SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
+            self.world.fail("evicted without need", f"shard {replica.shard} at index {index}")

@@ -1,0 +1,93 @@
+"""Keys with a TTL, each written once and read until well after its end.
+
+expired early         a read missed the key before its TTL had passed since the put was sent; if it slides, before 0.9 of it had
+                      passed since a read that found it was sent
+came back             a read found the key after another had missed it
+expired by the log    a read missed the key before any replica had applied an entry with that time
+in the end            every key that was due is removed
+"""
+
+from dataclasses import dataclass
+from functools import partial
+
+from raftcache.statemachine.operations import Get, GetResult, Put, TtlKind, WriteResult
+from tests.simulation.workloads.feature import Feature, Outcome
+
+KEYS_AT_ONCE = 3
+MISSES = 3
+"""After so many a key is left alone."""
+
+
+@dataclass(slots=True)
+class Story:
+    """Of one key."""
+
+    put: Put
+    promises: list[tuple[int, int]]
+    """It lives from each time (ns) for so long (ms)."""
+    misses: int = 0
+    expiry_ms: int = 0
+    """As a read has told it."""
+
+
+class Expiring(Feature):
+    """See the module."""
+
+    def start(self) -> None:
+        self._written = 0
+        self.later(500, self._set_clock)
+        for _ in range(KEYS_AT_ONCE):
+            self.later(500, self._write)
+
+    def unfinished(self) -> list[str]:
+        return [
+            f"replica {replica.replica_id} still has keys with a TTL"
+            for node in self.world.nodes.values()
+            if node.engine is not None
+            for replica in node.engine.replicas.values()
+            if replica.machine is not None
+            and any(key.startswith(b"expiring") for key in replica.machine.expiries.of(0).first(1 << 62, 100))
+        ]
+
+    def _set_clock(self) -> None:
+        self.random.choice(list(self.world.nodes.values())).clock.jump_wall_ms(self.random.randint(-200_000, 300_000))
+        self.later(1_000, self._set_clock)
+
+    def _write(self) -> None:
+        self._written += 1
+        kind = self.random.choice([TtlKind.FIXED, TtlKind.FIXED, TtlKind.SLIDING])
+        put = Put(
+            b"expiring%d" % self._written, b"v", ttl_ms=self.random.choice([30, 200, 900, 3_000, 6_000]), ttl_kind=kind
+        )
+        self.ask(put, partial(self._on_written, Story(put, [(self.world.now_ns, put.ttl_ms)])))
+
+    def _on_written(self, story: Story, outcome: Outcome) -> None:
+        self.later(100, partial(self._read, story) if isinstance(outcome, WriteResult) else self._write)
+
+    def _check_log(self, story: Story) -> None:
+        """After the event that brought the answer: only then has the ghost seen what it applied."""
+        if self.world.ghost.clocks_ms[self.world.shard_of(story.put.key)] < story.expiry_ms:
+            self.world.fail("expired by the log", f"{story.put.key!r} is missed, and the next leader may bring it back")
+
+    def _read(self, story: Story) -> None:
+        self.ask(Get(story.put.key), partial(self._on_read, story, self.world.now_ns))
+
+    def _on_read(self, story: Story, sent_ns: int, outcome: Outcome) -> None:
+        put, sliding = story.put, story.put.ttl_kind is TtlKind.SLIDING
+        if isinstance(outcome, GetResult) and outcome.entry is not None:
+            story.expiry_ms = outcome.entry.expiry_ms
+            if story.misses:
+                self.world.fail("came back", f"{put.key!r} was expired, and has {outcome.entry.ttl_ms} ms left now")
+            if sliding:
+                story.promises.append((sent_ns, put.ttl_ms * 9 // 10))
+        elif isinstance(outcome, GetResult):
+            story.misses += 1
+            self.world.ghost.count("expired keys missed")
+            self.world.after(0, partial(self._check_log, story))
+            for since_ns, life_ms in story.promises:
+                if (passed_ms := self.shard_time_passed_ms(put.key, since_ns)) < life_ms:
+                    self.world.fail("expired early", f"{put.key!r} is gone after {passed_ms} of {life_ms} ms")
+        if story.misses == MISSES:
+            self.later(100, self._write)
+        else:
+            self.later(put.ttl_ms * 5 // 4 if sliding else 150, partial(self._read, story))

@@ -1,0 +1,61 @@
+"""What the clients of the cache's features have in common. `features.py` lists them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftcache.errors import RaftCacheError
+from raftcache.shard.request import Request
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.limits import CEILINGS
+from raftcache.statemachine.operations import Operation, Result
+from tests.simulation.workloads.counters import TIMEOUT_NS, Once
+from tests.simulation.world.event_kinds import Kind
+
+if TYPE_CHECKING:
+    from tests.simulation.world.world import World
+
+Outcome = Result | RaftCacheError | None
+"""None: no answer came."""
+
+
+class Feature:
+    """Clients of one feature, with its invariants. They report a violation by `World.fail`."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = random.Random(f"{type(self).__name__} {world.seed}")
+        self.stopped = False
+
+    def start(self) -> None:
+        """The cluster exists."""
+        raise NotImplementedError
+
+    def unfinished(self) -> list[str]:
+        """What must still happen after the clients have stopped and everything has healed. Asked until it is nothing."""
+        return []
+
+    def later(self, most_ms: int, function: Callable[[], None]) -> None:
+        """After a random pause, unless the clients have stopped by then."""
+        pause_ns = self.random.randint(1, most_ms) * MS
+        self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=Kind.CLIENT)
+
+    def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
+        """One attempt, through any node."""
+        nodes = [node for node in self.world.reachable() if node.engine is not None]
+        if not nodes:
+            self.world.after(100 * MS, lambda: done(None), kind=Kind.CLIENT)
+            return
+        node = self.random.choice(nodes)
+        request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
+        sink = Once(node, node.life, done)
+        self.world.submit(node, request, sink)
+        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=Kind.CLIENT)
+
+    def shard_time_passed_ms(self, key: bytes, since_ns: int) -> int:
+        """The most that the time of the key's shard may have advanced: by the fastest clock, and by the wall clocks after outages."""
+        world, shard = self.world, self.world.shard_of(key)
+        outages_ms = sum(passed_ms for at_ns, of, passed_ms in world.outages if of == shard and at_ns >= since_ns)
+        return (world.now_ns - since_ns) * (100 + world.plan.clock_drift_percent) // 100 // MS + outages_ms + 2

@@ -1,0 +1,41 @@
+"""The features of the cache that seeds use beside plain keys. Each seed has some of them."""
+
+import random
+from dataclasses import replace
+
+from tests.simulation.faults.plan import Plan, draw_plan
+from tests.simulation.workloads.eviction import Evicting
+from tests.simulation.workloads.expiry import Expiring
+from tests.simulation.workloads.feature import Feature
+from tests.simulation.workloads.jobs import Steering
+from tests.simulation.workloads.leases import Leasing, Locking
+from tests.simulation.workloads.quotas import Quotas
+from tests.simulation.workloads.watches import Watching
+
+FEATURES: dict[str, type[Feature]] = {
+    "quota": Quotas,
+    "evict": Evicting,
+    "ttl": Expiring,
+    "watch": Watching,
+    "lease": Leasing,
+    "lock": Locking,
+}
+FIRST_SEED = 1040
+"""Lower seeds have none, so that the tests which name them stay short."""
+SHARE = 0.4
+
+
+def features_of(plan: Plan) -> list[type[Feature]]:
+    """Each is drawn by itself: a new one leaves the others as they were."""
+    if plan.planner:
+        return [Steering, *features_of(replace(plan, planner=False))[-1:]]
+    if plan.features is not None:
+        return [FEATURES[name] for name in plan.features]
+    drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]
+    return drawn if plan.seed >= FIRST_SEED else []
+
+
+def plan_with(seed: int, *features: str) -> Plan:
+    """The seed's plan with exactly these features, and few other clients."""
+    plan = draw_plan(seed)
+    return replace(plan, features=features, clients=1, counters=0, pipelines=0)

@@ -1,0 +1,177 @@
+"""Worlds in which the planner runs, an operator files and cancels ops of every kind, and a node is lost.
+
+    at each change of voters    no fewer live voters than before; at least three voters; no two on one host
+    while the node is lost      every shard that has a host to go to gets rid of it
+    in the end                  no op is open, and no single move would spread or level the replicas better
+
+The lost node returns after that, with its old replicas and its old directory.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftcache.catalog.changes.job_submit import with_cancel, with_op
+from raftcache.catalog.jobs import OPERATOR, Decommission, Drain, Goal, Label, Replace, Replicas, Undrain
+from raftcache.catalog.metadata import Directory, DirectoryShard, NodeState
+from raftcache.controller.balancer.convert import BY_PLANNER
+from raftcache.errors import RaftCacheError
+from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.settings import MS
+from tests.simulation.workloads.feature import Feature
+from tests.simulation.workloads.operator import VOTERS_MIN, Operator, Transform
+
+if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
+    from tests.simulation.world.world import World
+
+CHORES_MS = 400
+STILL_MS = 1_500
+"""For so long the directory must not change in the end: several rounds of the planner."""
+NOTICED_MS = 5_000
+"""After this, a running leader knows that a node is lost: the slowest link, and two election timeouts."""
+
+
+class Steering(Feature):
+    """See the module."""
+
+    def start(self) -> None:
+        self._pause_ms = self.random.choice([500, 2_000, 8_000])
+        self._joiner = Operator(self.world)
+        self._counted: set[int] = set()
+        self._epoch = self._epoch_since_ns = 0
+        self.world.ghost.on_configured.append(self._check_voters)
+        self._chores()
+        self.later(self._pause_ms, self._operate)
+
+    # --- The operator ---------------------------------------------------------------------------------------------------
+
+    def _operate(self) -> None:
+        if self.world.healed:
+            return
+        self.later(self._pause_ms, self._operate)
+        if (through := self._member()) is None:
+            return
+        directory, now_ms = through.engine.directory, through.clock.wall_ms()
+        if directory.open_ops() and self.random.random() < self.world.plan.cancels:
+            self._update(
+                through, partial(with_cancel, op_id=self.random.choice(directory.open_ops()).id, now_ms=now_ms)
+            )
+        else:
+            self._file(through, self._goal(directory))
+
+    def _goal(self, directory: Directory) -> Goal:
+        """Sensible or not: refusing is the cluster's job."""
+        draw = self.random
+        node, other = draw.sample(sorted(directory.nodes), 2)
+        shard = directory.shards[draw.choice(sorted(directory.shards))]
+        move = Replicas(shard.shard, "move", draw.choice(shard.replicas).node, node)
+        goals = [move, move, move, Replicas(shard.shard, "add", node), Label((node,), {"zone": draw.choice("abc")})]
+        goals += [Drain((node,)), Undrain((node,)), Decommission((node,))]
+        return draw.choice(goals if directory.shards_on((other,)) else [*goals, Replace(node, other)])
+
+    def _chores(self) -> None:
+        """Takes new nodes in and stops removed ones. After the faults, ends drains and cancels what has no host to go to."""
+        world = self.world
+        world.after(CHORES_MS * MS, self._chores)
+        if (through := self._member()) is None:
+            return
+        directory = newest_directory(world)
+        for node in world.nodes.values():
+            listed = directory.nodes.get(node.node)
+            if node.host is not None and node.host.cluster is None:
+                self._joiner.take_in(through, node)
+            elif world.ends and listed is None and node.engine is not None and node is not through:
+                node.condemned = "it was removed"
+                node.end(node.condemned, "kill", 1)
+            elif world.healed and listed is not None and listed.state is NodeState.DRAINED:
+                self._file(through, Undrain((node.node,)))
+        for op in directory.ops.values():
+            if not op.open and op.id not in self._counted:
+                self._counted.add(op.id)
+                what = "heal" if op.origin.reason.endswith("dead") else "balance"
+                world.ghost.count(f"op: {what if op.origin.by == BY_PLANNER else op.kind} {op.state}")
+            elif world.ends and op.open and isinstance(op.goal, Decommission | Replace):
+                [node] = op.goal.nodes
+                if not all(_free_nodes(directory, shard, node) for shard in directory.shards_on((node,))):
+                    self._update(through, partial(with_cancel, op_id=op.id, now_ms=through.clock.wall_ms()))
+
+    def _member(self) -> SimulatedNode | None:
+        members = [node for node in self.world.reachable() if node.engine is not None]
+        return self.random.choice(members) if members else None
+
+    def _file(self, through: SimulatedNode, goal: Goal) -> None:
+        self._update(through, partial(with_op, goal=goal, origin=OPERATOR, now_ms=through.clock.wall_ms()))
+
+    def _update(self, through: SimulatedNode, transform: Transform) -> None:
+        def done(outcome: Directory | RaftCacheError) -> None:
+            if isinstance(outcome, RaftCacheError):
+                self.world.ghost.count("op: refused")
+
+        self.world.after(0, partial(through.engine.shared_directory.update, transform, done), node=through)
+
+    # --- What must hold -------------------------------------------------------------------------------------------------
+
+    def _check_voters(self, leader: SimulatedNode, replica: Replica) -> None:
+        world, after = self.world, replica.raft.configuration.voters
+        before = replica.raft.configuration.voters_outgoing or after
+        nodes = {held: node for node in world.nodes.values() for held in world.replicas_of(node)}
+
+        def live(voter: ReplicaId) -> bool:
+            """It has data. A node that will restart counts: no leader can foresee a crash."""
+            node = nodes.get(voter)
+            if node is None or not world.ghost.wal_of(node).log(voter).last_index():
+                return False
+            return not node.lost_ns or world.now_ns < max(node.lost_ns, leader.paused_until) + NOTICED_MS * MS
+
+        if len(after) < VOTERS_MIN or sum(map(live, after)) < sum(map(live, before)):
+            world.fail("live voters", f"shard {replica.shard} goes from {before} to {after}")
+        hosts = [world.plan.site_of(nodes[voter].node).host for voter in after if voter in nodes]
+        if len(set(hosts)) < len(hosts):
+            world.fail("hosts", f"shard {replica.shard} has its voters {after} on {hosts}")
+
+    def unfinished(self) -> list[str]:
+        directory = newest_directory(self.world)
+        left = [f"op {op.id} ({op.what}) waits for {op.note}" for op in directory.open_ops()]
+        if directory.epoch != self._epoch:
+            self._epoch, self._epoch_since_ns = directory.epoch, self.world.now_ns
+        if self.world.now_ns < self._epoch_since_ns + STILL_MS * MS:
+            left.append("the directory still changes")
+        held = Counter(placed.node for shard in directory.shards.values() for placed in shard.replicas)
+        for shard in directory.shards.values():
+            for source in [placed.node for placed in shard.replicas]:
+                zones = Counter(directory.nodes[placed.node].zone for placed in shard.replicas if placed.node != source)
+                for target in _free_nodes(directory, shard, source):
+                    gain = zones[directory.nodes[source].zone] - zones[directory.nodes[target].zone]
+                    if gain > 0 or (gain == 0 and held[source] > held[target] + 1 and shard.shard != CATALOG_SHARD):
+                        left.append(f"shard {shard.shard} should move from node {source} to {target}")
+        return left
+
+
+def unhealed(world: World) -> list[str]:
+    """The shards that could do without their lost voter, and still have it."""
+    directory = newest_directory(world)
+    return [
+        f"shard {shard.shard} still has a voter on the lost node {placed.node}"
+        for shard in directory.shards.values()
+        for placed in shard.voters()
+        if world.nodes[placed.node].lost_ns and (shard.change or _free_nodes(directory, shard, placed.node))
+    ]
+
+
+def newest_directory(world: World) -> Directory:
+    """Of the nodes that run."""
+    return max((node.engine.directory for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
+
+
+def _free_nodes(directory: Directory, shard: DirectoryShard, source: NodeId) -> list[NodeId]:
+    """Where the shard's voter on `source` could go."""
+    taken = {directory.nodes[placed.node].host for placed in shard.voters() if placed.node != source}
+    return [
+        node
+        for node, listed in directory.nodes.items()
+        if node != source and listed.host not in taken and listed.state is not NodeState.LEAVING
+    ]

@@ -1,0 +1,265 @@
+"""Clients with several commands in flight under one session: puts, deletes, compare-and-swap and transactions, on keys that
+nobody else writes.
+
+Every answer carries its shard's revision, so the answers claim one order of all commands. Replayed in that order on a dict,
+each must have been answered as it was, and the keys must be in the end what the dict says. A command that was applied twice
+or not at all changes what a later one finds.
+
+To tempt the session table, copies of commands arrive long after their answers were acknowledged, as from a network that held
+them back.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftcache.errors import RaftCacheError, SessionExpired
+from raftcache.ids import ShardId, Slot
+from raftcache.shard.request import Request
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import (
+    CompareAndSwap,
+    Condition,
+    ConditionKind,
+    Delete,
+    Get,
+    GetResult,
+    OpenSession,
+    Put,
+    Result,
+    SessionResult,
+    SessionStamp,
+    Transaction,
+    TransactionResult,
+    WriteResult,
+)
+from tests.simulation.workloads.counters import TIMEOUT_NS, Once
+from tests.simulation.world.event_kinds import Kind
+
+if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
+    from tests.simulation.world.world import World
+
+LATE_COPIES = 0.2
+"""Share of the commands that arrive once more when nobody waits for them."""
+
+
+@dataclass(slots=True, eq=False)
+class _Sent:
+    """One command. Times are simulated nanoseconds."""
+
+    sequence: int
+    operation: Put | Delete | CompareAndSwap | Transaction
+    start_ns: int
+    end_ns: int = 0
+    result: WriteResult | TransactionResult | None = None
+
+
+@dataclass(slots=True)
+class Pipeline:
+    """One client. A session that expires takes its keys with it: what was under way then may have happened or not."""
+
+    world: World
+    number: int
+    stopped: bool = False
+    generation: int = 0
+    session: int = 0
+    shard: ShardId = ShardId(-1)
+    sent: list[_Sent] = field(default_factory=list)
+    """All commands of this session, by their sequence numbers."""
+    values: int = 0
+    random: random.Random = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.random = random.Random(f"pipeline {self.world.seed} {self.number}")
+
+    def start(self) -> None:
+        self._later(self._open)
+
+    def _later(self, function: Callable[[], None], within_ms: int = 100) -> None:
+        self.world.after(self.random.randrange(1, within_ms) * MS, function, kind=Kind.CLIENT)
+
+    def _keys(self) -> list[bytes]:
+        return [b"{pipe%d.%d}%s" % (self.number, self.generation, name) for name in (b"a", b"b")]
+
+    @property
+    def _open_commands(self) -> list[_Sent]:
+        return [command for command in self.sent if command.result is None]
+
+    # --- Sending ------------------------------------------------------------------------------------------------------
+
+    def _open(self) -> None:
+        if self.stopped:
+            return
+        node = self._node()
+        owner = node.engine.owner(slot_of(self._keys()[0])) if node is not None and node.engine is not None else -1
+        if node is None or owner < 0:
+            self._later(self._open)
+            return
+        self.shard = ShardId(owner)
+
+        def opened(result: Result | RaftCacheError | None) -> None:
+            if isinstance(result, SessionResult):
+                self.session = result.session
+                self._go_on()
+            else:
+                self._later(self._open)
+
+        request = Request(None, OpenSession(), Slot(-1), node.clock.monotonic_ns() + TIMEOUT_NS, shard=self.shard)
+        self._submit(node, request, opened)
+
+    def _go_on(self) -> None:
+        """Another command, if the window has room, and after a while the next."""
+        if self.stopped or not self.session:
+            return
+        if len(self._open_commands) < self.world.plan.pipeline_window:
+            command = _Sent(len(self.sent) + 1, self._draw(), self.world.now_ns)
+            self.sent.append(command)
+            self._send(command, self.session)
+        self._later(self._go_on, self.world.plan.pause_ms_max + 1)
+
+    def _draw(self) -> Put | Delete | CompareAndSwap | Transaction:
+        draw, (one, other) = self.random, self._keys()
+        self.values += 1
+        before, value = b"%d" % (self.values - draw.randint(1, 3)), b"%d" % self.values
+        match draw.randrange(5):
+            case 0:
+                return Delete(draw.choice([one, other]))
+            case 1:
+                return CompareAndSwap(one, draw.choice([None, before]), value)
+            case 2:
+                holds = Condition(one, ConditionKind.VALUE, value=before)
+                return Transaction((holds,), then=(Put(other, value), Delete(one)), otherwise=(Put(one, value),))
+            case _:
+                return Put(draw.choice([one, other]), value)
+
+    def _send(self, command: _Sent, session: int) -> None:
+        if command.result is not None or session != self.session:
+            return
+        node = self._node()
+        if node is None:
+            self._later(lambda: self._send(command, session))
+            return
+        stamp = SessionStamp(session, command.sequence, self._open_commands[0].sequence)
+
+        def answered(result: Result | RaftCacheError | None) -> None:
+            if session != self.session or command.result is not None:
+                return
+            if isinstance(result, (WriteResult, TransactionResult)):
+                command.result, command.end_ns = result, self.world.now_ns
+                if self.random.random() < LATE_COPIES:
+                    self._later(lambda: self._copy(command, stamp), 2_000)
+            elif isinstance(result, SessionExpired):
+                self.session, self.sent = 0, []
+                self.generation += 1
+                self._later(self._open)
+            else:
+                # Refused, unknown or silent: the same again, also where no more are to be begun.
+                self._later(lambda: self._send(command, session))
+
+        self._submit(node, self._request(node, command, stamp), answered)
+
+    def _copy(self, command: _Sent, stamp: SessionStamp) -> None:
+        """What the network held back arrives after all."""
+        node = self._node()
+        if node is not None and not self.stopped:
+            self._submit(node, self._request(node, command, stamp), lambda result: None)
+
+    def _request(self, node: SimulatedNode, command: _Sent, stamp: SessionStamp) -> Request:
+        slot = slot_of(self._keys()[0])
+        return Request(None, command.operation, slot, node.clock.monotonic_ns() + TIMEOUT_NS, stamp=stamp)
+
+    def _submit(
+        self, node: SimulatedNode, request: Request, done: Callable[[Result | RaftCacheError | None], None]
+    ) -> None:
+        sink = Once(node, node.life, done)
+        self.world.submit(node, request, sink)
+        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=Kind.CLIENT)
+
+    def _node(self) -> SimulatedNode | None:
+        up = [node for node in self.world.reachable() if node.engine is not None]
+        return self.random.choice(up) if up else None
+
+    # --- The check ----------------------------------------------------------------------------------------------------
+
+    def problems(self) -> list[str]:
+        """What is wrong, once the client is stopped and the cluster has healed; also that it still waits for answers."""
+        if self._open_commands:
+            return [f"pipeline {self.number} still waits for {len(self._open_commands)} answers"]
+        if not self.sent:
+            return []
+        found, state = replay(self.sent)
+        for node in self.world.nodes.values():
+            replica = node.engine.local(self.shard) if node.engine is not None else None
+            if replica is not None and replica.leads and replica.machine is not None:
+                for key in self._keys():
+                    result = replica.machine.read(Get(key), slot_of(key))
+                    assert isinstance(result, GetResult), result
+                    value = result.entry.value if result.entry is not None else None
+                    if value != state.get(key):
+                        found.append(f"{key!r} is {value!r}, and {state.get(key)!r} by the answers")
+        return [f"pipeline {self.number}: {problem}" for problem in found]
+
+
+def replay(sent: list[_Sent]) -> tuple[list[str], dict[bytes, bytes]]:
+    """What contradicts the claimed order, and what the keys are after it."""
+    state: dict[bytes, bytes] = {}
+    found: list[str] = []
+    latest_start = 0
+
+    def place(command: _Sent) -> tuple[int, bool]:
+        assert command.result is not None
+        # What changed nothing has the revision of the last command that did.
+        return command.result.revision, not _changed(command)
+
+    for command in sorted(sent, key=place):
+        if command.end_ns < latest_start:
+            found.append(f"{command} ended before an earlier one began")
+        latest_start = max(latest_start, command.start_ns)
+        expected, answered = _apply(command.operation, state), _said(command)
+        if expected != answered:
+            found.append(f"{command} should have been answered {expected}")
+    return found, state
+
+
+def _changed(command: _Sent) -> bool:
+    result = command.result
+    if isinstance(result, WriteResult):
+        return result.deleted if isinstance(command.operation, Delete) else result.succeeded
+    return True
+
+
+def _said(command: _Sent) -> bool:
+    """The one fact that each kind of answer tells."""
+    result = command.result
+    assert result is not None
+    return (
+        result.deleted
+        if isinstance(result, WriteResult) and isinstance(command.operation, Delete)
+        else result.succeeded
+    )
+
+
+def _apply(operation: Put | Delete | CompareAndSwap | Transaction, state: dict[bytes, bytes]) -> bool:
+    match operation:
+        case Put():
+            state[operation.key] = operation.value
+            return True
+        case Delete():
+            return state.pop(operation.key, None) is not None
+        case CompareAndSwap():
+            holds = state.get(operation.key) == operation.expected
+            if holds:
+                state[operation.key] = operation.value
+            return holds
+        case Transaction():
+            [condition] = operation.conditions
+            holds = state.get(condition.key) == condition.value
+            for inner in operation.then if holds else operation.otherwise:
+                assert isinstance(inner, (Put, Delete))
+                _apply(inner, state)
+            return holds

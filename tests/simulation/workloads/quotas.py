@@ -1,0 +1,102 @@
+"""Namespaces that do not evict. One after the other is created, filled in bursts that favour one shard, and dropped.
+
+quota exceeded      more keys were acknowledged than the limit allows; nobody deletes any
+lent twice          the newest shares of the shards add up to more than the limit
+write after drop    a put succeeded in a shard that had called the namespace dropped before the put was sent
+in the end          every shard has the directory's namespaces, and no record of a dropped one
+"""
+
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from raftcache.catalog.metadata import Directory
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.errors import NamespaceNotFound, QuotaExceeded
+from raftcache.ids import ShardId
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOTMENT, Allotment
+from tests.simulation.workloads.feature import Feature, Outcome
+
+NAME = "quota"
+KEYS_MAX = 24
+
+
+@dataclass(slots=True)
+class Story:
+    """Of one namespace."""
+
+    acknowledged: int = 0
+    dropped_in: set[ShardId] = field(default_factory=set)
+
+
+class Quotas(Feature):
+    """See the module."""
+
+    def start(self) -> None:
+        self._stories: dict[int, Story] = {}
+        self._written = 0
+        self._allotments: dict[ShardId, Allotment] = {}
+        self.world.ghost.on_applied.append(self._check_shares)
+        self.later(100, self._replace)
+        self.later(100, self._burst)
+
+    def unfinished(self) -> list[str]:
+        return [
+            f"replica {replica.replica_id} has old namespaces, or their records"
+            for node in self.world.reachable()
+            if node.engine is not None
+            for replica in node.engine.replicas.values()
+            if (machine := replica.machine) is not None and machine.ranges and not replica.stopped
+            if machine.namespaces.leftovers()
+            or machine.namespaces.allotment.epoch < node.engine.directory.namespaces.epoch
+        ]
+
+    def _check_shares(self, machine: Machine) -> None:
+        if machine.namespaces.allotment.stamp <= self._allotments.get(machine.shard, FIRST_ALLOTMENT).stamp:
+            return
+        self._allotments[machine.shard] = machine.namespaces.allotment
+        shares = [share for allotment in self._allotments.values() for share in allotment.shares]
+        for number in self._stories:
+            parts = [share.keys_max for share in shares if share.namespace.number == number]
+            if sum(parts) > KEYS_MAX:
+                self.world.fail("lent twice", f"the shares of {KEYS_MAX} keys are {parts}")
+
+    def _replace(self) -> None:
+        def changed(directory: Directory) -> Directory:
+            old = directory.namespaces
+            others = old.without(old.named(NAME)) if NAME in old.by_name else old
+            new = others.with_new(NAME, NamespaceChange(keys_max=KEYS_MAX))
+            return replace(directory, namespaces=new)
+
+        def done(outcome: object) -> None:
+            if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:
+                self._stories.setdefault(outcome.namespaces.named(NAME).number, Story())
+
+        if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
+            self.random.choice(engines).shared_directory.update(changed, done)
+        self.later(8_000 if self._stories else 500, self._replace)
+
+    def _burst(self) -> None:
+        if self._stories:
+            number = max(self._stories) if self.random.random() < 0.8 else self.random.choice(list(self._stories))
+            story, tag = self._stories[number], self.random.choice([number, self.random.randrange(100)])
+            for _ in range(self.random.randint(1, 8)):
+                self._written += 1
+                put = Put(b"{%d}%d" % (tag, self._written), b"v", namespace=number)
+                shard = self.world.shard_of(put.key)
+                self.ask(put, partial(self._on_put, story, shard, shard in story.dropped_in))
+        self.later(400, self._burst)
+
+    def _on_put(self, story: Story, shard: ShardId, late: bool, outcome: Outcome) -> None:
+        if isinstance(outcome, NamespaceNotFound):
+            story.dropped_in.add(shard)
+            self.world.ghost.count("puts to dropped namespaces")
+        elif isinstance(outcome, QuotaExceeded):
+            self.world.ghost.count("puts beyond a quota")
+        elif isinstance(outcome, WriteResult):
+            story.acknowledged += 1
+            if late:
+                self.world.fail("write after drop", f"shard {shard} took it at revision {outcome.revision}")
+            if story.acknowledged > KEYS_MAX:
+                self.world.fail("quota exceeded", f"{story.acknowledged} keys of {KEYS_MAX}")

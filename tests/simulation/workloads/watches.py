@@ -1,0 +1,151 @@
+"""Watchers that stall, lose their node and resume elsewhere, held against the changes that replicas applied.
+
+a watcher missed nothing    between two positions it is told exactly the changes that it selected: in order, once, in whole revisions
+from now                    it begins at or after every write that was acknowledged before it asked
+in the end                  every watcher has reached its shards' revisions
+"""
+
+from functools import partial
+
+from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
+from raftcache.ids import ShardId
+from raftcache.shard.settings import MS
+from raftcache.shard.watch.watcher import Events, Selection, Watcher
+from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.operations import Delete, Put, Transaction, WriteResult
+from raftcache.statemachine.tables.changes import Change
+from tests.simulation.workloads.feature import Feature, Outcome
+from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.nodes import SimulatedNode
+
+SELECTIONS = (Selection(b"", None), Selection(b"{w", b"{x"), Selection(b"{w", b"{x"), Selection(b"{w0}a", b"{w0}a\0"))
+
+
+class Watching(Feature):
+    """See the module."""
+
+    def start(self) -> None:
+        self.acknowledged: dict[ShardId, int] = {}
+        self._followers = [Follower(self, selection) for selection in SELECTIONS]
+        for follower in self._followers:
+            follower.act()
+        self._write()
+
+    def unfinished(self) -> list[str]:
+        return [
+            f"a watcher is at revision {revision} of shard {shard}"
+            for follower in self._followers
+            for shard, revision in follower.reached.items()
+            if revision < self.acknowledged.get(shard, 0)
+        ]
+
+    def _write(self) -> None:
+        tag = b"{w%d}" % self.random.randrange(4)
+        a, b = Put(tag + b"a", b"%d" % self.world.now_ns), Put(tag + b"b", b"")
+        operation = self.random.choice([a, Put(a.key, b"", ttl_ms=50), Delete(a.key), Transaction((), (b, a))])
+        self.ask(operation, partial(self._on_written, self.world.shard_of(tag)))
+
+    def _on_written(self, shard: ShardId, outcome: Outcome) -> None:
+        if isinstance(outcome, WriteResult):
+            self.acknowledged[shard] = outcome.revision
+        self.later(100, self._write)
+
+
+class Follower:
+    """One client, which keeps its position from node to node."""
+
+    def __init__(self, feature: Watching, selection: Selection) -> None:
+        self.feature, self.world, self.selection = feature, feature.world, selection
+        self.position = ""
+        self.reached: dict[ShardId, int] = {}
+        self.connection: Connection | None = None
+
+    def act(self) -> None:
+        """Connects, stalls, goes on, or hangs up."""
+        random, connection, calm = self.feature.random, self.connection, self.feature.stopped
+        self.world.after(random.randint(1, 400) * MS, self.act, kind=Kind.CLIENT)
+        if connection is not None:
+            connection.room = calm or random.random() < 0.7
+            if connection.life != connection.node.life or (not calm and random.random() < 0.1):
+                self.connection = None
+        elif nodes := [node for node in self.world.reachable() if node.engine is not None]:
+            if not calm and random.random() < 0.2:
+                self.position, self.reached = "", {}
+            connection = self.connection = Connection(self, random.choice(nodes))
+        if connection is not None:
+            self.world.after(0, connection.tell_node, kind=Kind.CLIENT, node=connection.node)
+
+    def move(self, position: str, told: list[Change] | None) -> None:
+        """`told` is what came since the last position; None: the watcher begins anew."""
+        reached = {self.world._slot_table[lo]: revision for lo, _, revision in Position.decode(position).spans}
+        if told is not None:
+            lo, hi = self.selection.lo, self.selection.hi or b"\xff"
+            due = [
+                change
+                for shard, revision in reached.items()
+                for passed in range(self.reached[shard] + 1, revision + 1)
+                for change in self.world.ghost.changes.get((shard, passed), [])
+                if lo <= change.key < hi
+            ]
+            if due != told or any(revision < self.reached[shard] for shard, revision in reached.items()):
+                self.world.fail("a watcher missed nothing", f"from {self.reached} to {reached}: {told}, and not {due}")
+        self.position, self.reached = position, reached
+
+
+class Connection:
+    """The `WatchSink` of one attempt. What comes after the client has hung up is lost."""
+
+    def __init__(self, follower: Follower, node: SimulatedNode) -> None:
+        self.node, self.life, self.room = node, node.life, True
+        self._follower = follower
+        self._acknowledged = dict(follower.feature.acknowledged)
+        self._watcher: Watcher | None = None
+
+    @property
+    def _is_open(self) -> bool:
+        return self._follower.connection is self
+
+    def tell_node(self) -> None:
+        """What the client did reaches the node."""
+        follower, engine = self._follower, self.node.engine
+        if engine is None or self.life != self.node.life:
+            return
+        if self._watcher is not None:
+            (engine.watches.resume if self._is_open else engine.watches.end)(self._watcher)
+        elif self._is_open:
+            try:
+                self._watcher = engine.watches.open(
+                    follower.selection, self, position=follower.position, progress_ms=300
+                )
+            except RaftCacheError as refusal:
+                self.ended(refusal, "")
+
+    def has_room(self) -> bool:
+        return self.room
+
+    def created(self, position: str) -> None:
+        follower = self._follower
+        if follower.position:
+            self.progressed(position)
+        elif self._is_open:
+            follower.move(position, None)
+            if any(revision < self._acknowledged.get(shard, 0) for shard, revision in follower.reached.items()):
+                follower.world.fail("from now", f"it begins at {follower.reached}, before {self._acknowledged}")
+
+    def changed(self, events: Events, position: str) -> None:
+        if self._is_open:
+            self._follower.world.ghost.count("watch responses")
+            self._follower.move(position, events.changes)
+
+    def progressed(self, position: str) -> None:
+        if self._is_open:
+            self._follower.move(position, [])
+
+    def ended(self, error: RaftCacheError | None, position: str) -> None:
+        if self._is_open:
+            self._follower.world.ghost.count(f"watchers ended as {type(error).__name__}")
+            if isinstance(error, InvalidRequest):
+                self._follower.world.fail("a watcher missed nothing", f"it cannot resume: {error}")
+            if position:
+                self._follower.move(position, None if isinstance(error, Compacted) else [])
+            self._follower.connection = None

@@ -1,0 +1,1 @@
+"""The simulated machines and network, and the queue of events that drives them."""

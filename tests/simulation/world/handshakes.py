@@ -1,0 +1,130 @@
+"""Who lets whom in: production's own decisions of the handshake, taken when a process is first heard by another.
+
+An **impostor** is a process on a copy of a node's directory. It speaks in the node's name, nobody speaks to it, and the ghost does
+not look at it: all that it could do it does by messages, and none may be let in.
+
+Caveat: the exchange takes no time here, and a peer learns how far a disk is when a message arrives, not as of when it left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftcache.errors import Corruption
+from raftcache.feature_level import NEWEST
+from raftcache.ids import ClusterId, NodeId
+from raftcache.server.peer_handler import HostHandler
+from raftcache.storage.boot_ids import Lives
+from raftcache.storage.data_directory import DataDirectory
+from raftcache.transport.handshake import NEVER, HelloRefusal, Identity, Purpose
+from raftcache.transport.local_node import LocalNode, PeerSettings
+from tests.framework.fakes.background import run_inline
+from tests.framework.fakes.disk import SimulatedDisk
+from tests.simulation.world.constants import DATA, WAL
+
+if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
+
+
+class _Heard:
+    """A process that was let in; its connection ends with it."""
+
+    asked_at_bytes = -1
+
+    def __init__(self, speaker: SimulatedNode, life: int) -> None:
+        self.life = life
+        self._speaker, self._process = speaker, speaker.life
+
+    @property
+    def silent_ms(self) -> int:
+        return 0 if self._speaker.life == self._process else 1 << 30
+
+
+class Acquaintance:
+    """One process, as others know it, and whom it has let in."""
+
+    def __init__(self, owner: SimulatedNode, data: DataDirectory) -> None:
+        self._owner = owner
+        self._admitted: set[tuple[SimulatedNode, int]] = set()
+        self._handler = HostHandler(data, clock=owner.clock, run_blocking=run_inline, fatal=owner.fatal)
+        address, incarnation = ("127.0.0.1", owner.port), data.identity.incarnation
+        identity = Identity(data.identity.cluster, owner.node, incarnation, address, 1 << 20, NEWEST)
+        self.local = LocalNode(
+            identity=identity,
+            settings=PeerSettings(),
+            handler=self._handler,
+            clock=owner.clock,
+            random=owner.random,
+            incarnations=self._handler.book.incarnations,
+            met=self._handler.book.met,
+        )
+
+    def begin_life(
+        self, lives: Lives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    ) -> None:
+        self.local.lives, self.local.durable, self.local.feature_level = lives, durable, feature_level
+
+    def set_cluster(self, cluster: ClusterId) -> None:
+        self.local.set_cluster(cluster)
+
+    def admits(self, speaker: SimulatedNode, process: int) -> bool:
+        """Whether what this process of the speaker said is heard here."""
+        theirs = speaker.acquaintance if speaker.life == process else None
+        admitted = (speaker, process) in self._admitted
+        if theirs is None:
+            return admitted
+        identity = theirs.local.introduction()
+        if admitted:
+            self.local.traffic_of(speaker.node).bytes_received += 1
+            if self.local.met.get(speaker.node) != identity.life != NEVER:
+                self.local.remember(speaker.node, identity.life)
+                self._handler.on_met(speaker.node)
+                self._handler.on_housekeeping()
+            return True
+        verdict = self.local.judge_hello(theirs.local.hello(self._owner.node, Purpose.LINK))
+        if not isinstance(verdict, HelloRefusal):
+            verdict = self.local.twin_of(identity) or verdict
+        world = speaker.world
+        if verdict.met != NEVER and not theirs.local.lived(verdict.met):
+            world.after(0, partial(theirs.end_as_copy, self._owner.node, verdict.met[0]), node=speaker)
+            return False
+        if isinstance(verdict, HelloRefusal):
+            return False
+        if speaker.impostor:
+            world.fail("copy let in", f"node {self._owner.node} hears a copy of node {speaker.node}")
+        self._admitted.add((speaker, process))
+        self.local.heard[speaker.node] = _Heard(speaker, identity.life[0])
+        self.local.seen(identity)
+        self._handler.on_connected(speaker.node, identity.address)
+        return True
+
+    def end_as_copy(self, by: NodeId, life: int) -> None:
+        """What the handshake makes of a process that was met where its directory has not been."""
+        owner = self._owner
+        owner.world.ghost.count("copies found out")
+        if not owner.impostor:
+            owner.world.fail("taken for a copy", f"node {owner.node} is not known to others any more")
+        self._handler.on_copy("a copy", by, life)
+
+
+def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
+    """Whether every other node has durably met the node where a process on this copy has not been: then each must refuse it."""
+    try:
+        data = _opened(copy, node.node)
+        data.open_log(WAL, fatal=node.fatal)
+        others = [other for other in node.world.nodes.values() if other is not node]
+        known = [_opened(other.disk, other.node).met().get(node.node, NEVER) for other in others]
+    except Corruption:
+        return False
+    ended = data.lives._ended
+    # Not by `lived`, which may be what is broken.
+    return all(
+        life != 0 and (life not in ended or log > ended[life][0] or votes > ended[life][1])
+        for life, log, votes in known
+    )
+
+
+def _opened(disk: SimulatedDisk, node: NodeId) -> DataDirectory:
+    return DataDirectory.open(disk.survivor(), DATA, process_id=1, new_node_id=lambda: node, new_life=lambda: 1)

@@ -1,0 +1,334 @@
+"""One simulated machine: its disk and clocks outlive its processes, which run the production host and engine.
+
+Rules of this file:
+- a process ends when it ends itself (`fatal`), at a moment of its own (`disk.crash_at`, `armed`), or when the world says so;
+- how it ends is one of `plan.ENDS`. A process that ends *itself* is a kill: the page cache stays;
+- it is started again after a while, as by a supervisor, and so long until it starts.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NoReturn
+
+from raftcache.catalog.metadata import DirectoryNode
+from raftcache.errors import ConfigError, Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
+from raftcache.ids import NodeId
+from raftcache.node.engine import Engine
+from raftcache.node.node import Host
+from raftcache.server.node_files import DiskHome
+from raftcache.shard.env import Surroundings
+from raftcache.shard.settings import MS
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.storage.data_directory import DataDirectory
+from raftcache.transport.codec import decode_section
+from tests.framework.fakes.disk import SimulatedDisk
+from tests.framework.fakes.observer import NoObserver
+from tests.framework.fakes.state import simulated_state_store
+from tests.simulation.checkers.quiescence import Sleepers
+from tests.simulation.faults.plan import Extremes
+from tests.simulation.world.constants import DATA, PORT_BASE, WAL
+from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.handshakes import Acquaintance
+from tests.simulation.world.network import SimulatedNetwork
+
+if TYPE_CHECKING:
+    from tests.simulation.world.world import World
+
+RESTART_MS = 300
+"""After a process that ended itself."""
+
+
+SLOW_SYNC_NS = 30 * MS
+"""What each sync of a degraded disk takes more: with one entry in flight, a backlog is still gone within the bound. An entry waits for
+two syncs, its own and the one that another shard has begun."""
+HANGS_ON_NS = 100 * MS
+"""How often it is looked whether a disk still hangs."""
+
+
+class Crashed(BaseException):
+    """The simulated process ended itself, or its machine's power failed: no handler of the product may catch it."""
+
+
+class SimulatedClock:
+    """A node's two hands on the world's time. The monotonic one may be fast or slow."""
+
+    __slots__ = ("_offset_ms", "_world", "speed_percent")
+
+    def __init__(self, world: World, offset_ms: int, speed_percent: int) -> None:
+        self._world = world
+        self._offset_ms = offset_ms
+        self.speed_percent = speed_percent
+
+    def monotonic_ns(self) -> int:
+        return self._world.now_ns * self.speed_percent // 100
+
+    def wall_ms(self) -> int:
+        return self._world.now_ns // MS + self._offset_ms
+
+    def jump_wall_ms(self, difference_ms: int) -> None:
+        self._offset_ms += difference_ms
+
+
+class WorldObserver(NoObserver):
+    """Counts what the engine tells, and writes it into the lanes."""
+
+    __slots__ = ("_node",)
+
+    def __init__(self, node: SimulatedNode) -> None:
+        self._node = node
+
+    def event(self, name: str, **fields: object) -> None:
+        world = self._node.world
+        world.ghost.count(name)
+        if name == "shard_time_resumed":
+            world.outages.append((world.now_ns, fields["shard"], fields["passed_ms"]))  # type: ignore[arg-type]
+        if name == "replies_lost":
+            # The router goes on when a front raises; here it is one of our clients, and that is a finding.
+            world.fail("exception", f"node {self._node.node}: {fields}")
+        if name == "replicas_differ":
+            # Production would mend it; here whatever made them differ is what we look for.
+            world.fail("state hashes", f"node {self._node.node}: {fields}")
+        if name == "state_lost" and "does not add up" in str(fields["reason"]):
+            # Nobody damages live states here, so it was written wrong.
+            world.fail("checkpoint", f"node {self._node.node}: {fields}")
+        if world.lanes is not None:
+            told = " ".join(str(fields[key]) for key in ("shard", "term", "leader", "index", "reason") if key in fields)
+            world.note(self._node.node, f"{name} {told}")
+
+
+class SimulatedNode:
+    """See the module."""
+
+    def __init__(self, world: World, node: NodeId) -> None:
+        self.world = world
+        self.node = node
+        self.port = PORT_BASE + node
+        self.disk = SimulatedDisk(random.Random(f"disk {world.seed} {node}"))
+        self.disk.crash_error = Crashed
+        self.disk.journals = bool(world.plan.budget)
+        drift = world.plan.clock_drift_percent
+        speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
+        self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
+        self.life = 0
+        """+1 at each start and each end."""
+        self.host: Host | None = None
+        self.network: SimulatedNetwork | None = None
+        self.random = random.Random(f"node {world.seed} {node}")
+        self.paused_until = 0
+        self.disk_slow_until = 0
+        self.ends_how, self.ends_for_ms = "kill", RESTART_MS
+        """What becomes of it when a `Crashed` is raised."""
+        self.armed, self.armed_skip = "", 0
+        """The kind of message after which the process ends, and how many of them still pass."""
+        self.held_down = False
+        """Nobody starts it for now."""
+        self.lost_ns = 0
+        """Since when it is down until the cluster has healed without it; 0: it is not."""
+        self.condemned = ""
+        """Why it refuses to start for good: damage that the design says it must not go on with."""
+        self.impostor = False
+        """It runs on a copy of another's directory; see `acquaintance`."""
+        self.copy: SimulatedDisk | None = None
+        """What was on the platter when somebody copied it."""
+        self.acquaintance: Acquaintance | None = None
+        """Only in worlds with clones: its files would change what seeds do."""
+        self.flipped_copy = ""
+        """The copy of the hard state in which bits flip: never in both."""
+        self.flipped_segment = -1
+        """The segment of the log in which a bit flipped, before what is proven to have been synced."""
+        slower = world.plan.slow_node_ticks if node == 1 else 0
+        self._sleepers = Sleepers(world)
+        self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
+        self._soon_ns = 0
+        self.degraded = world.plan.degraded if node == 1 else ""
+
+    @property
+    def engine(self) -> Engine | None:
+        """The running engine, if there is one."""
+        return self.host.engine if self.host is not None else None
+
+    def has_work(self) -> bool:
+        """Whether a turn now would have something to do."""
+        engine = self.engine
+        return engine is None or bool(engine.agenda.now or engine.log._group or engine.log._between)
+
+    # --- Life ---------------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """A new process on the disk as it is."""
+        world = self.world
+        self.life += 1
+        self.network = SimulatedNetwork(world, self)
+        data = DataDirectory.open(
+            self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node, new_life=self._draw_life
+        )
+        self.acquaintance = Acquaintance(self, data) if world.plan.clones else None
+        home = DiskHome(self.disk, data, WAL, self.fatal)
+        scheduler = _Scheduler(self)
+        address = f"127.0.0.1:{self.port}"
+        make_random = Extremes if world.plan.extremes else random.Random
+        surroundings = Surroundings(
+            settings=world.settings,
+            limits=KvLimits(),
+            clock=self.clock,
+            random=make_random(self.random.getrandbits(64)),
+            network=self.network,
+            scheduler=scheduler,
+            open_state=lambda replica, shard: simulated_state_store(
+                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
+            ),
+            cpu_ns=lambda: 0,
+            memory_free=lambda: 1 << 40,
+            disk_free=lambda: 1 << 40,
+            fatal=self.fatal,
+            observer=WorldObserver(self),
+        )
+        entry = DirectoryNode(
+            self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()
+        )
+        self.host = Host(surroundings, home, entry=entry, version="simulated", build="interpreted")
+        self.host.open()
+        world.note(self.node, "start")
+        self._tick_later(self.random.randrange(self.tick_ns))
+
+    def _draw_life(self) -> int:
+        return self.random.getrandbits(62) + 1
+
+    def fatal(self, reason: str) -> NoReturn:
+        # It ends by itself: whatever was planned for it, the machine goes on.
+        self.ends_how, self.ends_for_ms = "kill", RESTART_MS
+        raise Crashed(reason)
+
+    def end(self, reason: str, how: str, for_ms: int) -> None:
+        """The process ends, or the machine's power; it is started again after `for_ms`."""
+        world = self.world
+        self.life += 1
+        self.host = None
+        self.network = self.acquaintance = None
+        self.armed, self.armed_skip = "", 0
+        self.ends_how, self.ends_for_ms = "kill", RESTART_MS
+        self.paused_until = self._soon_ns = 0
+        if how == "kill":
+            self.disk.kill()
+        else:
+            self.disk.crash(self.disk.random, power_cut=how == "cut")
+        world.note(self.node, f"END ({how}) {reason}")
+        if not self.impostor:
+            world.ghost.after_end(self)
+        world.after(max(1, for_ms) * MS, self.restart, node=self)
+
+    def restart(self) -> None:
+        """Unless it runs already, or must not."""
+        if self.host is not None or self.held_down or self.condemned:
+            return
+        try:
+            self.start()
+        except IdentityMismatch as known:
+            self.host = None
+            self.condemned = str(known)
+            self.disk.kill()
+        except (Corruption, UnsupportedVersion) as damage:
+            self.host = None
+            if self.world.plan.may_refuse():
+                # As it should: it may have promised what it no longer knows.
+                self.condemned = str(damage)
+                self.disk.kill()
+                self.world.note(self.node, f"refuses to start: {damage}")
+                return
+            self.world.fail("corruption", f"node {self.node} refuses to start: {damage}")
+        except (ConfigError, StorageFull) as error:
+            # The disk failed once more, or is full: a supervisor starts the node again.
+            self.end(str(error), "kill", RESTART_MS)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            self.end(str(error), "kill", RESTART_MS)
+        else:
+            if not self.impostor:
+                self.world.ghost.after_start(self)
+
+    def message_left(self) -> None:
+        """A message of the armed kind is on its way: this was the last thing that the process did, if its turn has come."""
+        if self.armed_skip:
+            self.armed_skip -= 1
+        else:
+            raise Crashed(f"after sending {self.armed}")
+
+    def heal(self) -> None:
+        """Nothing fails here any more."""
+        if self.world.ends:
+            self.degraded = ""
+        self.disk.clear_faults()
+        self.free_disk()
+        self.disk.crash_at = None
+        self.armed = ""
+        self.world.wake(self)
+        self.paused_until = self.disk_slow_until = self.lost_ns = 0
+        self.held_down = False
+        self.restart()
+
+    def free_disk(self) -> None:
+        """There is room again, unless the disk is full for good."""
+        self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else None
+
+    def _tick_later(self, delay_ns: int) -> None:
+        self.world.after(delay_ns, self._tick, kind=Kind.TICK, node=self)
+
+    def _tick(self) -> None:
+        # First, so that a tick that ends the process does not end its successor's.
+        self._tick_later(self.tick_ns)
+        # Not `host.tick`: what the engine raises is a finding here, and no reason to end the process.
+        if self.host is not None and self.host.engine is not None:
+            self._sleepers.check(self.host.engine)
+            self.host.engine.tick()
+
+    def hears(self, speaker: SimulatedNode, process: int) -> bool:
+        """Whether what another process says gets past the handshake."""
+        return self.acquaintance is None or self.acquaintance.admits(speaker, process)
+
+    def on_bytes(self, from_node: NodeId, data: bytes) -> None:
+        engine = self.engine
+        if engine is not None:
+            engine.on_messages(from_node, decode_section(data))
+
+
+class _Scheduler:
+    """The node's loop and its one thread."""
+
+    def __init__(self, owner: SimulatedNode) -> None:
+        self._owner = owner
+        self._world = owner.world
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        owner, world = self._owner, self._world
+        delay_ns = 0
+        if world.plan.turn_us_max and owner.node not in world.healed:
+            # A busy loop: later, and never out of order.
+            due_ns = world.now_ns + int(world.random.random() * world.plan.turn_us_max) * 1_000
+            owner._soon_ns = max(owner._soon_ns, due_ns)
+            delay_ns = owner._soon_ns - world.now_ns
+        kind = Kind.TURN if getattr(function, "__name__", "") == Engine.turn.__name__ else Kind.TIMER
+        world.after(delay_ns, function, kind=kind, node=owner)
+
+    def wait(self) -> None:
+        """Never needed: a simulated node ends, and is not closed."""
+
+    def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
+        owner, world = self._owner, self._world
+
+        def run() -> None:
+            if owner.degraded == "hanging disk" and world.healed:
+                world.after(HANGS_ON_NS, run, kind=Kind.DISK, node=owner)
+                return
+            work()
+            self.call_soon(done)
+
+        slowest_ms = 2 if owner.node in world.healed else world.plan.sync_ms_max
+        delay_ns = 1 + int(world.random.random() * slowest_ms * MS)
+        if owner.degraded == "slow disk":
+            delay_ns += SLOW_SYNC_NS
+        delay_ns = max(delay_ns, owner.disk_slow_until - world.now_ns)
+        world.after(delay_ns, run, kind=Kind.DISK, node=owner)

@@ -1,0 +1,179 @@
+"""A key that the records have lost is never reported as absent: not to reads, nor to conditions, nor to scans."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints
+from raftcache.statemachine.machine import FINGERPRINTS_AT_ONCE, Machine
+from raftcache.statemachine.operations import (
+    CompareAndSwap,
+    Condition,
+    ConditionKind,
+    Delete,
+    Get,
+    Increment,
+    Put,
+    Scan,
+    Transaction,
+)
+from tests.framework.fakes.records import MemoryRecords
+from tests.framework.statemachine.shard import Shard
+
+PREFIX = b"D\0\0\0\0"
+KEYS = [b"k%04d" % number for number in range(500)]
+LOST = KEYS[250]
+ABSENT = (Condition(LOST, ConditionKind.ABSENT),)
+
+
+class Forgetful(MemoryRecords):
+    """Records as a damaged tree has them: a key is not found by lookup, or by nobody."""
+
+    lost = b""
+    scans_find_it = False
+
+    def get(self, key: bytes) -> bytes | None:
+        return None if key == self.lost else super().get(key)
+
+    def lose(self, key: bytes, *, scans_find_it: bool) -> None:
+        self.lost = PREFIX + key
+        if not scans_find_it:
+            assert self.delete(self.lost)
+
+
+def written(*, scans_find_it: bool) -> Shard:
+    """A shard with `KEYS`, one of which its records have lost."""
+    records = Forgetful()
+    shard = Shard(records=records)
+    shard.run(*(Put(key, b"value") for key in KEYS))
+    shard.machine.flush()
+    records.lose(LOST, scans_find_it=scans_find_it)
+    return shard
+
+
+@pytest.mark.parametrize("scans_find_it", [False, True])
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda shard: shard.get(LOST),
+        lambda shard: shard.one(Put(LOST, b"second owner", conditions=ABSENT)),
+        lambda shard: shard.one(Put(LOST, b"plain")),
+        lambda shard: shard.one(Delete(LOST)),
+        lambda shard: shard.one(CompareAndSwap(LOST, None, b"second owner")),
+        lambda shard: shard.one(Increment(LOST, 1)),
+        lambda shard: shard.one(Transaction(ABSENT, (Put(LOST, b"second owner"),), ())),
+        lambda shard: shard.one(Transaction((), (Get(LOST),), ())),
+    ],
+    ids=["get", "put if absent", "put", "delete", "compare and swap", "increment", "condition", "get in a transaction"],
+)
+def test_a_hidden_key_is_no_absent_key(ask: Callable[[Shard], object], scans_find_it: bool) -> None:
+    """Whatever would act on the absence of a key that was written finds the damage."""
+    with pytest.raises(Corruption, match="hides keys"):
+        ask(written(scans_find_it=scans_find_it))
+
+
+@pytest.mark.parametrize(
+    "scan",
+    [
+        Scan(b""),
+        Scan(b"", count_only=True),
+        Scan(LOST, limit=1),
+        Scan(KEYS[249], KEYS[252]),
+        Scan(KEYS[245], limit=6),
+        Scan(LOST, LOST + b"\0"),
+    ],
+    ids=["all", "count", "from it", "around it", "page that ends behind it", "nothing else"],
+)
+def test_a_scan_misses_no_hidden_key(scan: Scan) -> None:
+    """A page in whose range a key is hidden is not returned."""
+    with pytest.raises(Corruption, match="hides keys"):
+        written(scans_find_it=False).scan(scan)
+
+
+@pytest.mark.parametrize(
+    "met", [[2, 1, 3], [1, 2, 2], [1, 2, 4], [0, 1, 2]], ids=["order", "twice", "behind", "before"]
+)
+def test_a_scan_that_is_led_astray_is_refused(met: list[int]) -> None:
+    """A damaged pointer leads a cursor into another page, and its end may come before its beginning."""
+    shard = written(scans_find_it=False)
+    found = [PREFIX + KEYS[at] for at in met]
+    with pytest.raises(Corruption, match="hides keys"):
+        shard.machine._keys.fingerprints.check_range(PREFIX + KEYS[1], PREFIX + KEYS[4], found)
+
+
+def test_scans_elsewhere_and_other_misses_go_on() -> None:
+    """Damage stops what it touches; a scan that ends before the hidden key's block is right."""
+    shard = written(scans_find_it=False)
+    assert KEYS[:5] == [entry.key for entry in shard.scan(Scan(b"", limit=5)).entries]
+    assert shard.get(b"never written") is None
+
+
+@pytest.mark.slow
+def test_any_history_is_taken_for_sound() -> None:
+    """No false alarm, whatever came and went: misses, scans and totals of 20,000 writes agree with a dict."""
+    chance = random.Random(4)
+    records = MemoryRecords()
+    fingerprints = Fingerprints(records)
+    for _ in range(300):
+        records.put(PREFIX + b"%d" % chance.randrange(3000), b"")
+    fingerprints.extend(100)
+    for number in range(20_000):
+        key = PREFIX + b"%d" % chance.randrange(3000)
+        # Grows for a while, then shrinks.
+        if records.get(key) is None:
+            fingerprints.check_absent(key)
+            if chance.random() < (0.9 if number < 12_000 else 0.2):
+                fingerprints.add(key)
+                records.put(key, b"")
+        elif chance.random() < (0.3 if number < 12_000 else 0.9):
+            fingerprints.remove(key)
+            records.delete(key)
+        if number % 50 == 0:
+            if not fingerprints.complete:
+                fingerprints.extend(40)
+            lo, hi = sorted(PREFIX + b"%d" % chance.randrange(3000) for _ in range(2))
+            fingerprints.check_range(lo, hi, records.keys(lo, hi, 10_000))
+    assert fingerprints.complete
+    assert len(records) == len(fingerprints)
+    assert len(fingerprints._starts) <= 1 + 4 * len(records) // BLOCK_KEYS
+
+
+def test_blocks_stay_small_and_few() -> None:
+    """Ascending keys, which a cache that is filled once has, make full blocks; deleting them all leaves next to none."""
+    records = MemoryRecords()
+    fingerprints = Fingerprints(records)
+    fingerprints.extend(1)
+    keys = [PREFIX + b"%05d" % number for number in range(3000)]
+    for key in keys:
+        fingerprints.add(key)
+        records.put(key, b"")
+    assert max(map(len, fingerprints._marks)) <= BLOCK_KEYS_MAX
+    assert len(fingerprints._marks) <= 1 + len(keys) // BLOCK_KEYS
+    for key in reversed(keys):
+        fingerprints.remove(key)
+        records.delete(key)
+    assert len(fingerprints._marks) <= 2
+
+
+@pytest.mark.slow
+def test_a_large_state_is_covered_step_by_step() -> None:
+    """Loading costs a bounded time; a key lost before its turn is noticed when all have been counted."""
+    shard = Shard()
+    count = 2 * FINGERPRINTS_AT_ONCE + 10
+    shard.run(*(Put(b"%06d" % number, b"") for number in range(count)))
+    shard.machine.flush()
+    records = shard.records.copy()
+    machine = Machine(shard.records, shard.limits)
+    steps = 0
+    while not machine.checks_all_misses:
+        machine.extend_fingerprints()
+        steps += 1
+    assert steps == 2
+
+    machine = Machine(records, shard.limits)
+    records.delete(PREFIX + b"%06d" % (count - 5))
+    machine.extend_fingerprints()
+    with pytest.raises(Corruption, match=f"holds {count - 1} keys, and {count} were written"):
+        machine.extend_fingerprints()

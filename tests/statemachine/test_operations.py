@@ -1,0 +1,78 @@
+"""An operation is described in one place: a new one works everywhere as soon as its class is listed."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from raftcache.statemachine import operations
+from raftcache.statemachine.codec import decode_operation, encode_operation
+from raftcache.statemachine.operations import (
+    Access,
+    Census,
+    Get,
+    GetResult,
+    KeyOperation,
+    Operation,
+    SessionStamp,
+    Transaction,
+    TransactionResult,
+    WriteResult,
+)
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import KINDS, TAGS
+from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.version import BUILD
+from tests.framework.statemachine.shard import Shard
+
+if BUILD == "compiled":
+    pytest.skip("an interpreted operation cannot subclass a compiled one", allow_module_level=True)
+
+
+@dataclass(slots=True)
+class Append(KeyOperation):
+    """Add bytes to the value at a key."""
+
+    key: bytes
+    value: bytes
+    namespace: int = 0
+
+    def evaluate(self, state: Evaluation) -> WriteResult:
+        entry = state.get(self.key)
+        state.put(self.key, (b"" if entry is None else entry.value) + self.value)
+        return WriteResult(state.revision)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(self.key, self.value, namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "Append":
+        reader.allow(STAMPED | EXTENDED | KEY | VALUE)
+        return Append(*reader.key_and_value(), reader.namespace)
+
+
+def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It goes through the log, under a session, inside a transaction, and between nodes."""
+    monkeypatch.setitem(KINDS, 200, Append)
+    monkeypatch.setitem(TAGS, Append, 200)
+    shard = Shard()
+    stamp = SessionStamp(shard.open(), 1, 1)
+    assert [WriteResult(1), WriteResult(1)] == [shard.one(Append(b"k", b"a"), stamp) for _ in range(2)]  # type: ignore[arg-type]
+    result = shard.one(Transaction((), (Append(b"k", b"b"), Get(b"k"))))
+    assert isinstance(result, TransactionResult)
+    assert isinstance(result.results[1], GetResult)
+    assert b"ab" == shard.value(b"k")
+    assert "INVALID_REQUEST" == shard.refused(Append(b"", b"")).reason
+    assert Append(b"k", b"c") == decode_operation(encode_operation(Append(b"k", b"c")))
+    assert [Access(b"k", b"k\0", reads=True, writes=True)] == list(Append(b"k", b"c").accesses())
+    shard.assert_verified()
+
+
+def test_every_operation_is_listed() -> None:
+    """One that is not could be made, and neither logged nor forwarded."""
+    exported = [getattr(operations, name) for name in operations.__all__]
+    kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
+    assert (
+        kinds - {Operation, KeyOperation, operations.KeyUpkeep, Census, operations.LeaseOperation}
+        == set(KINDS.values())
+        == set(TAGS)
+    )

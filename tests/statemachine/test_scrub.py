@@ -1,0 +1,105 @@
+"""The pass over a live state finds each kind of damage, and none where entries are applied beside it."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, expiry_of
+from raftcache.statemachine.operations import Delete, Put
+from raftcache.statemachine.scrub import STEP_RECORDS, Audit
+from raftcache.statemachine.tables.sessions import SessionStamp, session_key
+from tests.framework.statemachine.shard import Shard
+
+KEYS = [b"k%04d" % number for number in range(3 * STEP_RECORDS)]
+KEY = KEYS[STEP_RECORDS]
+STORED = DEFAULT_PREFIX + KEY
+
+
+def filled() -> Shard:
+    shard = Shard()
+    shard.run(*[Put(key, b"v", ttl_ms=1000) for key in KEYS])
+    return shard
+
+
+def audit_all(machine: Machine, between: Callable[[], object] = lambda: None) -> None:
+    audit = Audit(machine.table)
+    for _ in range(100):
+        audit.step()
+        if audit.done:
+            return
+        between()
+    pytest.fail("the pass does not end")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
+    """Before and behind the cursor, in memory and half stored."""
+    shard, dice = filled(), random.Random(seed)
+
+    def write() -> None:
+        for key in dice.sample(KEYS, 100):
+            shard.one(dice.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w", ttl_ms=5)]))
+        if not shard.machine.storing:
+            dice.choice([shard.machine.begin_storing, shard.machine.begin_flush])()
+        shard.machine.store_some(300)
+
+    audit_all(shard.machine, write)
+    audit_all(shard.machine, write)
+
+
+def test_state_that_was_just_loaded_is_sound_and_compares_equal() -> None:
+    """Its expiry index is incomplete, and it keeps replies in another form (as in etcd#15919)."""
+    running, restarted = filled(), filled()
+    for shard in (running, restarted):
+        session = shard.open()
+        stamps = [SessionStamp(session, sequence, 1) for sequence in range(1, 21)]
+        shard.run(*[Put(key, b"w") for key in KEYS[:20]], stamps=stamps)
+    restarted.reload()
+    audit_all(restarted.machine)
+    assert running.machine.table_hashes() == restarted.machine.table_hashes()
+
+
+def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
+    """It would keep the scrub from everything else."""
+    shard = filled()
+    audit_all(shard.machine, lambda: shard.run(*[Put(b"z%09d" % shard.machine.revision + key, b"") for key in KEYS]))
+
+
+@pytest.mark.parametrize(
+    ("damage", "finding"),
+    [
+        ("value", "checksum"),
+        ("session", "checksum"),
+        ("vanished", "hides keys"),
+        ("older version", "written last"),
+        ("not indexed", "disagrees with the expiry index"),
+        ("indexed twice", "the expiry index has"),
+        ("leased", "disagrees with the expiry index"),
+        ("separator", "by a scan only"),
+        ("count", "count other keys"),
+    ],
+)
+def test_damage_is_found(damage: str, finding: str) -> None:
+    """Without any client asking for the key."""
+    shard = filled()
+    session, older = shard.open(), shard.records.get(STORED) or b""
+    shard.one(Put(KEY, b"w", ttl_ms=1000))
+    records, index = shard.records, shard.machine.expiries.of(0)
+    audit_all(shard.machine)
+    harms: dict[str, Callable[[], object]] = {
+        "value": lambda: records.put(STORED, older[::-1]),
+        "session": lambda: records.put(session_key(session), older),
+        "vanished": lambda: records.delete(STORED),
+        "older version": lambda: records.put(STORED, older),
+        "not indexed": lambda: index.discard(expiry_of(older), KEY),
+        "indexed twice": lambda: index.add(1, KEY),
+        "leased": lambda: shard.machine.expiries.leased.update({(0, KEY): expiry_of(older)}),
+        "separator": lambda: setattr(records, "get", lambda _: None),
+        "count": lambda: setattr(shard.machine.table.usage[0], "keys", 1),
+    }
+    harms[damage]()
+    with pytest.raises(Corruption, match=finding):
+        audit_all(shard.machine)

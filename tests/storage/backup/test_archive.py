@@ -1,0 +1,159 @@
+"""Backups at rest: what is saved comes back, and no damage passes."""
+
+import random
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.operations import Put
+from raftcache.storage.backup import archive as backup_archive
+from raftcache.storage.backup import manifest as backup_manifest
+from raftcache.storage.backup import stream
+from raftcache.storage.backup.archive import Archive, ArchiveError
+from raftcache.storage.backup.manifest import Manifest, Source
+from raftcache.storage.backup.state_copy import BackupCopy
+from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
+from tests.framework.statemachine.shard import Shard
+
+
+@pytest.fixture
+def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
+    """With keys for several blocks and parts."""
+    monkeypatch.setattr(stream, "BLOCK_BYTES", 2_000)
+    monkeypatch.setattr(backup_archive, "PART_BYTES", 1_000)
+    shard = Shard()
+    shard.run(*[Put(b"k%d" % number, b"v" * number) for number in range(200)])
+    return shard
+
+
+def saved(location: object, records: Records) -> Archive:
+    archive = Archive(str(location), "one")
+    archive.save_states([records], cluster=1, settings={}, now_ms=0)
+    return archive
+
+
+def read(archive: Archive) -> list[tuple[bytes, bytes]]:
+    (shard,) = archive.manifest().shards.values()
+    return [pair for columns in archive.read_shard(shard) for pair in zip(*columns, strict=True)]
+
+
+@pytest.mark.parametrize("protocol", ["", "memory:/"])
+def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, protocol: str) -> None:
+    """From a directory, and from another store of fsspec."""
+    saved(f"{protocol}{tmp_path}/a/b", shard.records)
+    (archive,) = Archive.all_in(f"{protocol}{tmp_path}/a/b")
+    assert list(shard.records.scan(b"D", b"E")) == read(archive)
+    assert [read(archive)] == list(map(read, Archive.all_in(f"{archive.url}/")))
+    parts = archive.manifest().parts
+    assert len(parts) > 2
+    assert 2 * sum(part.stored_bytes for part in parts) < sum(part.plain_bytes for part in parts)
+
+
+def test_damage_to_any_file_is_found_and_named(shard: Shard, tmp_path: Path) -> None:
+    """Flipped bits, a file cut short, a missing file."""
+    archive, dice = saved(tmp_path, shard.records), random.Random(1)
+    for path in sorted((tmp_path / "one").iterdir()):
+        whole = path.read_bytes()
+        flips = [int.from_bytes(whole) ^ 1 << dice.randrange(8 * len(whole)) for _ in range(20)]
+        for damaged in [*[flipped.to_bytes(len(whole)) for flipped in flips], whole[:-1], b"", None]:
+            path.unlink() if damaged is None else path.write_bytes(damaged)
+            with pytest.raises(Corruption, match=path.name):
+                read(archive)
+        path.write_bytes(whole)
+
+
+@pytest.mark.parametrize("damage", ["flipped", "missing", "stale"])
+def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, damage: str) -> None:
+    """It would be found on the day when it is needed."""
+    key = DEFAULT_PREFIX + b"k9"
+    stale = shard.records.get(key)
+    shard.one(Put(b"k9", b"new"))
+    records = shard.records
+    if damage == "missing":
+        records.delete(key)
+    else:
+        records.put(key, stale if damage == "stale" else records.get(key).replace(b"new", b"nev"))
+    with pytest.raises(Corruption):
+        saved(tmp_path, records)
+    assert not Archive(str(tmp_path), "one").manifest().complete
+
+
+def test_a_backup_is_never_overwritten(shard: Shard, tmp_path: Path) -> None:
+    """A script that uses one name twice would destroy the good one first."""
+    saved(tmp_path, shard.records)
+    with pytest.raises(PreconditionFailed):
+        saved(tmp_path, shard.records)
+
+
+def store(archive: Archive, manifest: Manifest, shard: Shard) -> None:
+    archive.save_shard(manifest, Source(1, 1, 0), stream.blocks_of(stream.pack(shard.records)))
+
+
+def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_path: Path) -> None:
+    """Somebody resumes a save that only seems dead. Each would remove the parts of the other."""
+    archive = Archive(str(tmp_path), "one")
+    store(archive, slow := archive.begin(cluster=1, settings={}, now_ms=0), shard)
+    shard.one(Put(b"k0", b"new"))
+    store(archive, resumed := archive.manifest(), shard)
+    archive.finish(resumed)
+    with pytest.raises(ArchiveError, match="another save"):
+        archive.finish(slow)
+    with pytest.raises(ArchiveError, match="another save"):
+        store(archive, slow, shard)
+    assert list(shard.records.scan(b"D", b"E")) == read(archive)
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")])
+def test_a_backup_that_has_lost_a_part_is_not_completed(
+    shard: Shard, tmp_path: Path, lose: Callable[[Path], object]
+) -> None:
+    """Somebody made room before the save was resumed."""
+    archive = Archive(str(tmp_path), "one")
+    store(archive, manifest := archive.begin(cluster=1, settings={}, now_ms=0), shard)
+    lose(tmp_path / "one" / manifest.parts[0].file)
+    with pytest.raises(Corruption, match=manifest.parts[0].file):
+        archive.finish(manifest)
+    assert not archive.manifest().complete
+
+
+def test_files_are_private_and_those_of_others_stay(shard: Shard, tmp_path: Path) -> None:
+    """In a folder that was there before."""
+    (tmp_path / "one").mkdir()
+    (notes := tmp_path / "one" / "notes").touch(0o600)
+    saved(tmp_path, shard.records)
+    assert {0o600} == {path.stat().st_mode & 0o777 for path in (notes, *notes.parent.iterdir())}
+
+
+def test_a_newer_format_is_refused(shard: Shard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is not taken for damage."""
+    archive = saved(tmp_path, shard.records)
+    monkeypatch.setattr(backup_manifest, "FORMAT", 0)
+    with pytest.raises(UnsupportedVersion):
+        archive.manifest()
+
+
+@pytest.mark.parametrize("location", ["nothing://bucket", "/dev/null/backups"])
+def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None:
+    """Whatever the library raises."""
+    with pytest.raises(ArchiveError, match=location):
+        saved(location, shard.records)
+
+
+def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) -> None:
+    """The child process finds it, and the stream does not just end."""
+    live = LmdbRecords(tmp_path, LmdbConfig())
+    for key, record in shard.records.scan(b"", None):
+        live.put(key, record)
+    live.close(synced=True)
+    with closing(BackupCopy(str(tmp_path))) as copy, pytest.raises(Corruption, match="fails its checksum"):
+        copy.append((tmp_path / DATA_FILE).read_bytes().replace(b"v" * 199, b"v" * 198 + b"w"))
+        offset = 0
+        while True:
+            offset += len(copy.read(offset))
+            time.sleep(0.01)

@@ -1,0 +1,102 @@
+"""Idle live states close their files, and lose nothing by it."""
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from raftcache.storage.lmdb import open_envs
+from raftcache.storage.lmdb.open_envs import FILES_PER_STATE, OpenStates
+from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
+from raftcache.storage.state.engine import StateLost
+
+
+@pytest.fixture
+def states(tmp_path: Path) -> Iterator[list[LmdbRecords]]:
+    """Four, each with a write that is not flushed; the last two are open."""
+    config = LmdbConfig(map_bytes=1 << 20, open_states=OpenStates(2))
+    made = []
+    for number in range(4):
+        made.append(LmdbRecords(tmp_path / str(number), config))
+        made[-1].put(b"k", b"%d" % number)
+    yield made
+    for each in made:
+        each.close(synced=False)
+
+
+def files_open(directory: Path) -> int:
+    return sum(link.resolve().is_relative_to(directory) for link in Path("/proc/self/fd").iterdir())
+
+
+def test_more_states_than_may_be_open_keep_their_writes(states: list[LmdbRecords], tmp_path: Path) -> None:
+    """Asking for its size reopens none."""
+    assert states[3].live_bytes() == states[0].live_bytes()
+    assert 0 == files_open(states[0].directory)
+    assert [b"0", b"1", b"2", b"3"] * 2 == [each.get(b"k") for each in states * 2]
+    assert 2 * FILES_PER_STATE == files_open(tmp_path)
+
+
+def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The idle one is closed."""
+    monkeypatch.setattr(open_envs, "KEPT_OPEN", 0)
+    monkeypatch.setattr(open_envs, "SWEEP_STATES", 1)
+    queue = states[0]._config.open_states
+    assert queue is not None
+    for _ in range(6):
+        states[2].get(b"k")
+        queue.sweep()
+    assert [0, 0, FILES_PER_STATE, 0] == [files_open(each.directory) for each in states]
+    assert 0 == states[2].flushes
+
+
+def test_state_stays_open_while_it_is_copied(states: list[LmdbRecords]) -> None:
+    """Another thread reads its map, also when a later copy has ended."""
+    copy = states[0].pin()
+    states[0].pin().release()
+    assert [False, False] == [states[0].suspend_if_idle() for _ in range(2)]
+    copy.release()
+    assert states[0].suspend_if_idle()
+
+
+def test_file_that_went_meanwhile_is_a_lost_state(states: list[LmdbRecords]) -> None:
+    """Never an empty one, also not at the second attempt."""
+    (states[0].directory / DATA_FILE).unlink()
+    for _ in range(2):
+        with pytest.raises(StateLost, match="at commit 0, not 1"):
+            states[0].get(b"k")
+
+
+def test_state_reopens_in_a_process_without_free_descriptors(states: list[LmdbRecords]) -> None:
+    """It takes those of another state. Otherwise an intact state would count as lost, and be discarded."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        highest = max(int(link.name) for link in Path("/proc/self/fd").iterdir())
+        resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, limits[1]))
+        with suppress(OSError):
+            while True:
+                stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        assert [b"0", b"1", b"2", b"3"] == [each.get(b"k") for each in states]
+
+
+def test_failed_commit_is_met_by_its_own_state(states: list[LmdbRecords]) -> None:
+    """Not by the state that needed the room."""
+    with pytest.raises(lmdb.MapFullError):
+        states[3]._transaction.put(b"large", bytes(4 << 20))
+    assert [b"0", b"1", b"2"] == [each.get(b"k") for each in states[:3]]
+    assert 0 == files_open(states[3].directory)
+    with pytest.raises(StateLost):
+        states[3].get(b"k")
+
+
+@pytest.mark.parametrize("synced", [False, True])
+def test_closed_state_is_not_reopened(states: list[LmdbRecords], synced: bool) -> None:
+    """Its directory may hold another state by then."""
+    states[0].close(synced=synced)
+    with pytest.raises(StateLost):
+        states[0].get(b"k")
+    assert 0 == files_open(states[0].directory)

@@ -1,1 +1,0 @@
-"""What the tests with real processes, the demo and the benchmarks share."""

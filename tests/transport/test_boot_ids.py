@@ -1,0 +1,247 @@
+"""A node and a copy of its data directory: who is let in, who ends itself, and who need not notice."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import Unavailable
+from raftcache.ids import NodeId
+from raftcache.storage.boot_ids import Lives
+from raftcache.transport.frames import FrameType
+from raftcache.transport.handshake import (
+    PROTOCOL_VERSION_MAX,
+    HelloRefusal,
+    HelloReply,
+    Refused,
+    encode_hello_reply,
+    encode_refusal,
+)
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.fakes.disk import SimulatedDisk
+from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, listen_by_hand, rig
+
+ONE, TWO = NodeId(1), NodeId(2)
+
+
+async def meet(one: Node, two: Node) -> None:
+    """Both have linked to each other."""
+    await one.beat_until(two.number, lambda: one.network.connected(two.number) and bool(two.messages))
+    await two.beat_until(one.number, lambda: two.network.connected(one.number) and bool(one.messages))
+
+
+async def end(net: Rig, node: Node) -> None:
+    await node.network.aclose(patience_ms=200)
+    net.nodes.remove(node)
+
+
+async def test_restored_directory_ends_itself_before_it_says_anything() -> None:
+    """A copy lacks the life that came after it: the node hears so when it dials, and no Raft message of it arrives."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        copy = two.disk.survivor()
+        await end(net, two)
+        again = await net.node(2, disk=two.disk)
+        await meet(one, again)
+        await end(net, again)
+        one.messages.clear()
+
+        restored = await net.node(2, disk=copy)
+        await restored.beat_until(1, lambda: bool(restored.copies))
+        assert "this data directory is an old copy of node 2's" in restored.copies[0]
+        await one.until(lambda: bool(one.reported("peer_refused")))
+        assert "old copy" in one.reported("peer_refused")[0]
+        assert "old copy" in one.network.refusals()[TWO]
+        assert one.messages == []
+        assert not restored.network.connected(NodeId(1))
+
+
+async def test_restored_directory_is_left_by_those_who_dial_it() -> None:
+    """Whoever met the node later gets no answer but that one of the two is old, and is not accused itself."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        copy = two.disk.survivor()
+        await end(net, two)
+        again = await net.node(2, disk=two.disk)
+        await meet(one, again)
+        await end(net, again)
+        restored = await net.node(2, disk=copy)
+        restored.messages.clear()
+        await one.beat_until(2, lambda: any("old copy" in why for why in one.reported("peer_unreachable")))
+        assert one.copies == []
+        assert restored.messages == []
+
+
+@pytest.mark.parametrize(("log", "votes", "known"), [(499, 7, False), (500, 6, False), (500, 7, True), (900, 9, True)])
+async def test_copy_of_the_life_that_was_met_is_known_by_its_log(log: int, votes: int, known: bool) -> None:
+    """An image of a running disk has the life; but the node went on, and said how far."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        await meet(one, two)
+        two.durable = (500, 7)
+        await one.until(lambda: one.met[TWO][1:] == (500, 7))
+        await end(net, two)
+        restored = await net.node(2, disk=two.disk, durable=(log, votes))
+        await restored.beat_until(1, lambda: restored.network.connected(ONE) or bool(restored.copies))
+        assert known == restored.network.connected(ONE) == (restored.copies == [])
+
+
+async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on_it() -> None:
+    """The peer knows it when it gets the next message, without waiting for a round of housekeeping."""
+    settings = replace(FAST, housekeeping_ms=60_000, idle_timeout_ms=180_000)
+    async with rig() as net:
+        one, two = await net.node(1, settings), await net.node(2, settings)
+        await meet(one, two)
+        two.durable = (500, 7)
+        await two.beat_until(1, lambda: one.met[TWO][1:] == (500, 7))
+
+
+@pytest.mark.slow
+async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -> None:
+    """A clone that is as far as its original has forgotten nothing, and is one too many all the same. It ends itself."""
+    settings = replace(FAST, idle_timeout_ms=200, housekeeping_ms=10, ping_interval_ms=20)
+    async with rig() as net:
+        one, two = await net.node(1, settings), await net.node(2, settings)
+        await meet(one, two)
+        clone = await net.node(2, settings, disk=two.disk.survivor())
+        net.book[TWO] = two.address
+        one.messages.clear()
+        await clone.beat_until(1, lambda: bool(clone.copies))
+        assert "is running elsewhere" in clone.copies[0]
+        assert one.messages == []
+        assert one.network.connected(TWO)
+        assert one.network.refusals() == {}, "node 2 is well: nobody need look after it"
+
+
+async def test_node_is_let_in_again_when_its_last_life_has_ended_without_a_word() -> None:
+    """After a power cut the old connection stays open for a while: it misses its pings, and makes place."""
+    async with rig() as net:
+        one = await net.node(1)
+        old = await net.dial(one, hand_identity(2, life=(7, 1, 1)))
+        await old.read_kind(FrameType.HELLO_REPLY)
+        await one.until(lambda: one.heard("connected", 2) == 1)
+        disk = SimulatedDisk(Random(2))
+        lives = Lives(disk, ".", lambda: 7)
+        lives.begin(1, 1)
+        again = await net.node(2, disk=disk)
+        await again.beat_until(1, lambda: bool(one.messages))
+        assert again.copies == []
+
+
+async def test_node_that_starts_lets_no_member_in() -> None:
+    """Before its log is open it cannot tell whether it is itself."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        lives, one.network._local.lives = one.network._local.lives, None
+        await two.beat_until(1, lambda: "node 1 is starting" in two.reported("peer_unreachable"))
+        one.network._local.lives = lives
+        await two.beat_until(1, lambda: bool(one.messages))
+
+
+async def test_node_at_a_new_address_waits_while_its_original_may_be_starting() -> None:
+    """Nobody has met either since the copy was made. The one that is where it always was comes first; then the other is known."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        await meet(one, two)
+        await end(net, two)
+        copy = await net.node(2, disk=two.disk.survivor())
+        one.early.add(copy.address)
+        one.messages.clear()
+        await copy.beat_until(1, lambda: any("has just started" in why for why in copy.reported("peer_unreachable")))
+        assert one.messages == copy.copies == []
+        original = await net.node(2, disk=two.disk)
+        await original.beat_until(1, lambda: bool(one.messages))
+        one.early.clear()
+        await copy.beat_until(1, lambda: bool(copy.copies))
+        assert original.copies == []
+
+
+async def test_copies_in_another_realm_are_another_cluster() -> None:
+    """Staging is a cluster of its own, whatever anybody remembers."""
+    async with rig() as net:
+        one = await net.node(1)
+        two, three = await net.node(2, realm="staging"), await net.node(3, realm="staging")
+        await two.beat_until(1, lambda: any("to cluster" in why for why in two.reported("peer_unreachable")))
+        await two.beat_until(3, lambda: bool(three.messages))
+        assert one.messages == two.copies == []
+
+
+async def test_copy_of_an_earlier_start_hears_what_it_is() -> None:
+    """The number of its start gives it away already; it ends all the same, and does not wait to be let in."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2, incarnation=1)
+        copy = two.disk.survivor()
+        await end(net, two)
+        again = await net.node(2, incarnation=2, disk=two.disk)
+        await meet(one, again)
+        await end(net, again)
+        restored = await net.node(2, incarnation=1, disk=copy)
+        await restored.beat_until(1, lambda: bool(restored.copies))
+
+
+async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
+    """A snapshot of a virtual machine may hold the running process: it goes on in the same life, and has forgotten all the same."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        await meet(one, two)
+        two.durable = (500, 7)
+        await one.until(lambda: one.met[TWO][1:] == (500, 7))
+        two.durable = (400, 7)
+        link = two.network._links[ONE].connection
+        assert link is not None
+        link.abort(Unavailable("the machine was away"))
+        await two.beat_until(1, lambda: bool(two.copies))
+
+
+async def test_twin_that_is_dialed_is_left_while_the_node_is_heard() -> None:
+    """It said nothing first, so nobody refused it: the dialer looks as well, or two processes would answer for one node."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        await two.beat_until(1, lambda: two.network.connected(ONE))
+        clone = await net.node(2, disk=two.disk.survivor())
+        await one.beat_until(2, lambda: any("running elsewhere" in why for why in one.reported("peer_unreachable")))
+        assert clone.messages == []
+
+
+async def test_node_is_known_before_it_has_anything_to_say() -> None:
+    """One that leads nothing and follows others sends nothing first; a copy of it must not be taken for it."""
+    async with rig() as net:
+        one, two = await net.node(1), await net.node(2)
+        two.network.greet([ONE])
+        await one.until(lambda: one.met.get(TWO) == (two.lives.number, *two.durable))
+
+
+async def test_how_far_a_disk_is_never_goes_back() -> None:
+    """Both links of a pair tell it, and the older word may come later: by it a copy would pass."""
+    async with rig() as net:
+        one = await net.node(1)
+        for life in ((7, 500, 9), (7, 499, 8), (7, 400, 10)):
+            one.network._local.remember(TWO, life)
+        assert one.met == {TWO: (7, 500, 10)}
+        one.network._local.remember(TWO, (8, 1, 1))
+        assert one.met == {TWO: (8, 1, 1)}, "another life has another log"
+
+
+async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() -> None:
+    """Refused for a moment now and then, each time until its last life is forgotten, it must not end itself."""
+    refuses = [True, False, True, True]
+
+    async def play(peer: HandPeer) -> None:
+        await peer.read_kind(FrameType.HELLO)
+        if refuses.pop(0):
+            peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(Refused.TWIN, "node 1 is running elsewhere")))
+            peer.finish()
+        else:
+            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), PROTOCOL_VERSION_MAX)))
+            await peer.read_messages()
+            peer.cut()
+        clock.advance_ns(2 * FAST.idle_timeout_ms * NS_PER_MS)
+
+    clock = ManualClock(monotonic_ns=1)
+    async with listen_by_hand(play) as address, rig() as net:
+        one = await net.node(1)
+        one.network._local.clock = clock
+        net.book[TWO] = address
+        await one.beat_until(2, lambda: len(refuses) == 0)
+        assert one.copies == []
